@@ -158,8 +158,8 @@ async def test_the_tasks_view_has_no_policy_and_leaves_no_exchange(autojump_cloc
 def test_the_queues_of_chords_and_schedules_are_recognized() -> None:
     id_ = "0193f6a2-7c1e-7b55-9d3a-5f0c2e8a41b7"
     declared = [
-        chord_parts_queue("mine", 3, None),
-        chord_parts_queue(id_, None, None),
+        chord_parts_queue("mine", 3),
+        chord_parts_queue(id_, None),
         schedule_queue(Shop().app),
     ]
     found = [kind_by_declaration(queue.name, queue.arguments) for queue in declared]

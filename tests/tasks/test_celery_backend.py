@@ -7,7 +7,6 @@ import pickle
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
-from datetime import timedelta
 from unittest.mock import Mock, patch
 
 import pytest
@@ -273,12 +272,22 @@ def test_the_stream_gets_the_apps_expiry_and_is_created_again_if_deleted(backend
     assert ["PENDING", "SUCCESS"] == [backend.get_state(id_) for id_ in ("before", "after")]
 
 
-def test_a_result_expires_in_time_though_the_stream_keeps_it(backend, monkeypatch):
-    backend.mark_as_done("long", 1)
+def test_results_and_groups_name_their_times(backend):
     backend.expires = 60
-    backend.mark_as_done("short", 2)
-    later = clock.now() + timedelta(seconds=61)
-    monkeypatch.setattr(clock, "now", lambda: later)
+    backend.mark_as_done("task", 2)
+    backend.save_group("group", backend.app.GroupResult("group", []))
+
+    stored = backend._read(["task", "group"]).by_key
+    assert [60, 60 + 30 * 86_400] == [
+        stored[id_][0].headers["told-keep"] for id_ in ("task", "group")
+    ]
+
+
+def test_a_stored_result_with_a_time_of_expiry_is_hidden_after_it(backend, monkeypatch):
+    for id_, left_s in ("long", 600), ("short", -1):
+        header = {"told-expires": clock.now().timestamp() + left_s}
+        monkeypatch.setattr(celery_backend, "keep_header", lambda _, header=header: header)
+        backend.mark_as_done(id_, 1)
 
     assert ["SUCCESS", "PENDING"] == [backend.get_state(id_) for id_ in ("long", "short")]
 

@@ -14,7 +14,7 @@ from leveret.catalog.delay_queues import delaying_exchange
 from leveret.catalog.model import DELAY_QUEUE_PREFIX, RETAINED_STREAM, Queue
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX, FAILURE_HEADER
 from leveret.task_protocol.histories.records import QUEUE_PREFIX, is_history_queue
-from leveret.task_protocol.names import RESULT_STREAM, REVOCATION_STREAM
+from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, RESULT_STREAM, REVOCATION_STREAM
 
 if TYPE_CHECKING:
     from .publishing.batch import PublishBatch
@@ -38,6 +38,10 @@ class QueueTraits:
     """Whether its actor stops between uses, because there are very many such queues."""
     indexes_filter_values: bool = False
     """Whether a stream's key index has the filter values, because many readers filter by them."""
+    holds_results: bool = False
+    """Whether a stream's messages are the states of tasks, which expire by their own rules."""
+    holds_chord: bool = False
+    """Whether it collects a chord's parts. Then it outlasts `x-expires` while tasks may follow."""
     ttl_exemption: bytes = b""
     """The encoded header of the messages to which the queue's TTL doesn't apply."""
     keeps_failures_of: str | None = None
@@ -71,7 +75,11 @@ _DELAYED: Final = QueueTraits(
 _RETAINED: Final = QueueTraits(feature="retained MQTT messages", always_admits_tombstones=True)
 _PLAN: Final = QueueTraits(feature="its processor", allows_clients=False)
 _HISTORY: Final = QueueTraits(ignores_groups=True, stops_when_idle=True)
-_FILTERED: Final = QueueTraits(indexes_filter_values=True)
+_CHORD: Final = QueueTraits(holds_chord=True)
+_BY_NAME: Final = {
+    RESULT_STREAM: QueueTraits(indexes_filter_values=True, holds_results=True),
+    REVOCATION_STREAM: QueueTraits(indexes_filter_values=True),
+}
 # The header marks a topic's current value on its way to a new subscriber.
 # The slice leaves out the table's length.
 _SUBSCRIPTION: Final = QueueTraits(ttl_exemption=encode_table({"x-mqtt-retain": 2})[4:])
@@ -85,7 +93,7 @@ def traits_of(queue: Queue) -> QueueTraits:
     name = queue.name
     traits = ORDINARY
     if not name.startswith(_PREFIXES):
-        return _FILTERED if name in (RESULT_STREAM, REVOCATION_STREAM) else traits
+        return _CHORD if name.startswith(CHORD_QUEUE_PREFIX) else _BY_NAME.get(name, traits)
     if name.startswith(_SUBSCRIPTION_PREFIX):
         traits = _SUBSCRIPTION
     elif is_history_queue(name):

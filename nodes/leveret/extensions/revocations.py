@@ -27,6 +27,7 @@ class Revoke(msgspec.Struct, tag="revoke"):
     is_relayed: a worker passes on what it has heard, as other workers may have done already.
     signal: if it isn't empty, the calls that are running are terminated with it.
     reports: the node stores the state REVOKED for the IDs that have no end.
+    keep_s: how long it keeps that state. 0 means forever.
     """
 
     ids: _Keys = []
@@ -34,6 +35,7 @@ class Revoke(msgspec.Struct, tag="revoke"):
     is_relayed: bool = False
     signal: Annotated[str, msgspec.Meta(max_length=SIGNAL_CHARS_MAX)] = ""
     reports: bool = False
+    keep_s: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)] | None = None
 
 
 class Revoked(msgspec.Struct, tag="revoked"):

@@ -12,6 +12,7 @@ from leveret.amqp import Properties
 
 from . import clock, states
 from .ids import TAG_LENGTH
+from .lifetimes import KEEP_HEADER
 
 FINISHED_ATTEMPT_HEADER: Final = "x-ended-try"
 """The result header that holds the number of the task's finished attempt. That attempt must not run
@@ -31,6 +32,11 @@ RUNTIME_HEADER: Final = "told-runtime"
 """The header with the task's run time in seconds. Tools that list results show it."""
 REUSABLE_HEADER: Final = "told-reusable"
 """Marks the states of Celery's calls, whose ID may be used again until it succeeds."""
+CALL_NUMBER_HEADER: Final = "x-call-number"
+"""In a call whose ID the program has chosen, and in its states: when the call was made, in
+microseconds since 1970. It tells apart the calls with one ID."""
+SAVED: Final = "SAVED"
+"""The pseudo-state of a saved group or a plain key. It isn't final, so it can be stored again."""
 
 
 @dataclass
@@ -58,6 +64,8 @@ class TaskMeta:
     """The number of the attempt that this state ends, if a message's header gave it."""
     is_reusable: bool = field(default=False, compare=False, kw_only=True, repr=False)
     """See `REUSABLE_HEADER`."""
+    call_number: int = field(default=0, compare=False, kw_only=True, repr=False)
+    """See `CALL_NUMBER_HEADER`. 0 if it is unknown."""
 
     @property
     def is_ready(self) -> bool:
@@ -123,13 +131,17 @@ def result_headers(task_id: str, finished_attempt: int | None) -> dict[str, Any]
     return headers
 
 
-def revoked_message(task_id: str, name: str = "") -> tuple[Properties, bytes]:
+def revoked_message(
+    task_id: str, name: str = "", keep_s: int | None = None
+) -> tuple[Properties, bytes]:
     """Return the message that reports a task as revoked."""
     error = {
         "exc_type": "TaskRevokedError",
         "exc_message": ["revoked"],
         "exc_module": "leveret.tasks.exceptions",
     }
-    headers = {TASK_NAME_HEADER: name} if name else {}
+    headers: dict[str, object] = {TASK_NAME_HEADER: name} if name else {}
+    if keep_s is not None:
+        headers[KEEP_HEADER] = keep_s
     properties = state_properties(task_id, states.REVOKED, "application/json", "utf-8", headers)
     return properties, json.dumps(TaskMeta(task_id, states.REVOKED, error).to_wire()).encode()

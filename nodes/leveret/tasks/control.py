@@ -19,6 +19,7 @@ from leveret.client.lowlevel import next_within
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
 from leveret.task_protocol.ids import id_text
+from leveret.task_protocol.lifetimes import KEEP_HEADER, keep_header
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.task_protocol.revocations import STORED
@@ -262,7 +263,8 @@ class Control:
         conf = self.app.conf
         accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
         reports = reply_to == RESULT_STREAM and "application/json" in accept  # as nodes write it
-        revoke = partial(revocations.revoke, ids=ids, signal=signal, reports=reports)
+        keep_s = keep_header(conf.result_expires)[KEEP_HEADER]
+        revoke = partial(revocations.revoke, ids=ids, signal=signal, reports=reports, keep_s=keep_s)
         revocation = deadline.run(partial(self.app._transports.blocking.run_operation, revoke))
         if reply_to is None:
             return revocation

@@ -361,7 +361,7 @@ async def test_a_task_runs_again_with_what_it_had_or_what_is_written(driver) -> 
     ):
         await channel.declare_exchange(EXCHANGE, "topic")
         await channel.declare_queue("farm")
-        parts = chord_parts_queue("harvest", 3, expires_s=60)
+        parts = chord_parts_queue("harvest", 3)
         await channel.declare_queue(parts.name, arguments=parts.queue_arguments)
         await channel.publish(b"1", parts.name)
 

@@ -51,6 +51,8 @@ class Retention:
     """Whether only the newest message of each key is kept."""
     tombstone_ms: int = DELETE_RETENTION_MS
     """How long a tombstone stays, so that readers who were away learn of the deletion."""
+    expires_results: bool = False
+    """Whether each message names its own time, and `max_age_ms` is only the default."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +173,8 @@ class QueueFeatures:
     def has_idle_expiry(self) -> bool:
         """Whether the queue or its stream data can expire while no client uses it."""
         return self.expires_ms is not None or (
-            self.stream is not None and self.stream.max_age_ms is not None
+            self.stream is not None
+            and (self.stream.max_age_ms is not None or self.stream.expires_results)
         )
 
 
@@ -233,6 +236,7 @@ def resolve_features(
                 max_bytes=number("x-max-length-bytes"),
                 compacts=arguments.get("x-stream-compact") is True,
                 tombstone_ms=DELETE_RETENTION_MS if tombstone_ms is None else tombstone_ms,
+                expires_results=traits.holds_results and "max-age" not in definition,
             ),
         )
     limit = resolve_delivery_limit(arguments, system_kind, default_delivery_limit)
@@ -244,7 +248,7 @@ def resolve_features(
         message_ttl_ms=number("x-message-ttl"),
         has_lossy_policy=has_lossy_policy,
         has_ttl_policy="message-ttl" in definition,
-        expires_ms=number("x-expires"),
+        expires_ms=None if traits.holds_chord and system_kind else number("x-expires"),
         max_length=number("x-max-length"),
         max_length_bytes=number("x-max-length-bytes"),
         overflow=overflow,

@@ -32,6 +32,7 @@ from leveret.client.blocking import Deliveries
 from leveret.client.core.message import BaseMessage
 from leveret.extensions.key_watches import WATCHED_KEYS_MAX
 from leveret.task_protocol.ids import id_text
+from leveret.task_protocol.lifetimes import group_lifetime_s, keep_header
 from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
 from leveret.task_protocol.result_reader import ResultReader
 from leveret.task_protocol.results import (
@@ -39,7 +40,6 @@ from leveret.task_protocol.results import (
     TIMESTAMP_HEADER,
     state_properties,
 )
-from leveret.task_protocol.stored import EXPIRY_HEADER
 from leveret.tasks import exceptions
 from leveret.tasks.calls.chord_queue import (
     CHORD_STREAM_RETENTION_S,
@@ -86,8 +86,6 @@ FALLBACK_HEARTBEAT_S: Final = 10
 `broker_heartbeat` isn't used, because Celery's default is far longer."""
 INTERVAL_S: Final = 1.0
 """The time between calls of `on_interval` while no state arrives, as with Redis."""
-CHORD_EXPIRY_MIN_S: Final = 86_400
-"""How long a chord waits for its next part, unless results are kept for longer."""
 
 _task_start: Final[ContextVar[tuple[str, float]]] = ContextVar("task_start", default=("", 0.0))
 """The ID of the running task, and when it started."""
@@ -258,10 +256,9 @@ class LeveretBackend(KeyValueStoreBackend):
             getattr(request, "hostname", None),
             time.monotonic() - started_at if has_run else None,
         )
-        if self.expires:
-            headers[EXPIRY_HEADER] = time.time() + self.expires
-        else:
-            headers[REUSABLE_HEADER] = True
+        is_group = state == SAVED and isinstance(result, tuple)
+        headers |= keep_header(group_lifetime_s(self.expires) if is_group else self.expires)
+        headers[REUSABLE_HEADER] = True
         properties = state_properties(task_id, state, content_type, encoding, headers)
 
         async def publish(channel: OperationChannel) -> None:
@@ -530,10 +527,7 @@ class LeveretBackend(KeyValueStoreBackend):
                     f"the task ID {id_} appears {count} times in the header of a chord that "
                     "contains groups, so the results would be mixed up. Give each task its own ID"
                 )
-        expires_s = self.expires and max(self.expires, CHORD_EXPIRY_MIN_S)
-        self._run(
-            lambda channel: declare_once(channel, chord_parts_queue(group_id, None, expires_s))
-        )
+        self._run(lambda channel: declare_once(channel, chord_parts_queue(group_id, None)))
         self._store_layout(group_id, nesting=nesting)
         if isinstance(body, dict):
             body[HAS_LAYOUT_FIELD] = True

@@ -52,6 +52,8 @@ signature doesn't block the event loop."""
 
 
 ACCUMULATE_TASK: Final = "celery.accumulate"
+CHORD_QUEUE_EXPIRY_MS: Final = 365 * 86_400_000
+"""For RabbitMQ. Leveret ignores it, and deletes an old chord once its tasks no longer exist."""
 _CHORD_BODY_OPTIONS: Final = frozenset({*TASK_ATTRIBUTE_OPTIONS, "headers"})
 """The options of a chord that Celery gives to its body as well as to its header."""
 MULTI_PART_HEADER: Final = "x-several"
@@ -348,9 +350,7 @@ def plan_chord(
         yield from plan_messages_incrementally(batch, body, app, ([],))
         return
     group_id = task.header_id or new_id()
-    batch.queues.append(
-        chord_parts_queue(group_id, len(members) + extra_parts, app.conf.result_expires)
-    )
+    batch.queues.append(chord_parts_queue(group_id, len(members) + extra_parts))
     body["chord_size"] = len(members) + extra_parts
     _, for_header = split_options({**for_first, **for_all}, frozenset({"link_error"}))
     for index, member in enumerate(members):
@@ -358,15 +358,13 @@ def plan_chord(
         yield from _plan_member(batch, member, app, args, kwargs, {**for_header, **position})
 
 
-def chord_parts_queue(group_id: str, size: int | None, expires_s: float | None) -> Queue:
+def chord_parts_queue(group_id: str, size: int | None) -> Queue:
     """Return the queue that collects the results of a chord's header tasks.
 
     If the size is known, the queue has room for all results but one, so the worker whose result is
     refused knows that it is the last.
     """
-    arguments: dict[str, Any] = system_mark("chord")
+    arguments: dict[str, Any] = {"x-expires": CHORD_QUEUE_EXPIRY_MS, **system_mark("chord")}
     if size is not None:
         arguments |= {"x-max-length": size - 1, "x-overflow": "reject-publish"}
-    if expires_s:
-        arguments["x-expires"] = max(int(expires_s * 1000), 1)
     return Queue(f"{CHORD_QUEUE_PREFIX}{group_id}", queue_arguments=arguments)

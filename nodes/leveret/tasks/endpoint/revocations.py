@@ -44,6 +44,7 @@ async def revoke(
     signal: str = "",
     is_relayed: bool = False,
     reports: bool = False,
+    keep_s: int | None = None,
 ) -> Revocation:
     """Revoke calls by their IDs or stamps. `Revoke` describes the options."""
     signal = signal[: revocations.SIGNAL_CHARS_MAX]
@@ -54,7 +55,9 @@ async def revoke(
     revocation = Revocation(is_stored=True)
     possible_ids = [id_ for id_ in ids if is_valid_id(id_)]
     for part in split_keys(channel, possible_ids):
-        request = revocations.Revoke(part, is_relayed=is_relayed, signal=signal, reports=reports)
+        request = revocations.Revoke(
+            part, is_relayed=is_relayed, signal=signal, reports=reports, keep_s=keep_s
+        )
         reply = await channel.request(request, revocations.Revoked)
         revocation.names.update(zip(part, reply.names, strict=True))
         if reply.is_reported:

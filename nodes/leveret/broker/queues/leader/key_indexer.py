@@ -31,7 +31,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties, raw_correlation_id
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import commands
-from leveret.broker.queues.replicated.balance import encode_removal
+from leveret.broker.queues.replicated.balance import Reason, encode_removal
 from leveret.broker.queues.replicated.key_index import BUCKET_COUNT, hash_key
 from leveret.broker.queues.replicated.state import Location, QueueState
 from leveret.broker.stream_keys import DELETE_HEADER
@@ -40,7 +40,7 @@ from leveret.consensus import ClockCorrections, Durability
 from .filter_index import chunk_hashes, message_hashes
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from leveret.actors import Ref
     from leveret.amqp.fields import Table
@@ -149,6 +149,7 @@ class KeyIndexer:
         "_wants_filter_values",
         "compacts",
         "next_sequence",
+        "on_indexed",
         "removing",
     )
 
@@ -174,6 +175,7 @@ class KeyIndexer:
         self._wants_filter_values = False
         self.next_sequence = 1 if state.keys is None else state.keys.next_sequence
         """The first message that look-ups can't find yet."""
+        self.on_indexed: Callable[[KeyedMessage], None] | None = None
         self.compacts = False
         """Whether a message replaces the earlier ones with its key."""
         self._tombstone_ms = 0
@@ -379,6 +381,8 @@ class KeyIndexer:
                     if self._has_filter_values:
                         for value_hash in self._value_hashes(sequence, message):
                             self._added.setdefault(value_hash, []).append(sequence)
+                    if self.on_indexed is not None:
+                        self.on_indexed(message)
                     if message.key:
                         yield from self._index_message(sequence, message)
                 self.next_sequence = sequence + 1
@@ -445,6 +449,36 @@ class KeyIndexer:
         for _ in self._remove_earlier(hash_key(key), sequence + 1, key, spares_pinned=False):
             pass
         return True
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether `remove_expired` must wait, so that new messages can still be indexed."""
+        return len(self._pending) >= PENDING_COMMANDS_MAX // 2
+
+    def remove_expired(self, sequences: Collection[int]) -> None:
+        """Remove some messages that are indexed, and no tombstones, for their age."""
+        rest = {one for one in sequences if self._state.is_live(one) and one not in self.removing}
+        if not rest:
+            return
+        self._close_removals()
+        # The index drops the entries of the oldest messages by itself, which is much cheaper.
+        oldest = []
+        for sequence, location in self._state.live_from(self._state.first_sequence):
+            if sequence in rest:
+                rest.remove(sequence)
+                oldest.append(sequence)
+                self.removing[sequence] = location.size
+            elif sequence not in self.removing:
+                break
+        if oldest:
+            span = self._state.first_sequence, oldest[-1]
+            command = commands.settle(self._state.uid, [span], "", encode_removal("retention"))
+            self._pending.append(_PendingCommand(command, self._last_entry, {}, oldest))
+        for sequence in sorted(rest):
+            if (message := self.read(sequence)) is not None:
+                self._remove(hash_key(message.key), sequence, "retention")
+        self._close_removals("retention")
+        self._submit_committed()
 
     def _remove_earlier(
         self, key_hash: int, sequence: int, key: bytes, *, spares_pinned: bool
@@ -521,14 +555,14 @@ class KeyIndexer:
             yield
         self._next_tombstone_ms = math.inf
 
-    def _remove(self, key_hash: int, sequence: int) -> None:
+    def _remove(self, key_hash: int, sequence: int, reason: Reason = "compacted") -> None:
         if self._has_filter_values and (message := self.read(sequence)) is not None:
             for value_hash in self._value_hashes(sequence, message):
                 self._remove_entry(value_hash, sequence)
         self._remove_entry(key_hash, sequence)
         self._removed_count += 1
         if self._removed_count >= BATCH_MESSAGES_MAX:
-            self._close_removals()
+            self._close_removals(reason)
 
     def _remove_entry(self, key_hash: int, sequence: int) -> None:
         for added in self._unapplied_batches():
@@ -542,7 +576,7 @@ class KeyIndexer:
 
     # Commands
 
-    def _close_removals(self) -> None:
+    def _close_removals(self, reason: Reason = "compacted") -> None:
         if self._removed:
             removed = self._removed
             self._removed = {}
@@ -550,7 +584,7 @@ class KeyIndexer:
             command = commands.RemoveKeyed(
                 self._state.uid,
                 [(key_hash, sorted(sequences)) for key_hash, sequences in removed.items()],
-                encode_removal("compacted"),
+                encode_removal(reason),
             ).encode()
             sequences = [one for of_hash in removed.values() for one in of_hash]
             self._pending.append(_PendingCommand(command, self._last_entry, {}, sequences))

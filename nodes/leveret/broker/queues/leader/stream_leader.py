@@ -45,6 +45,7 @@ from .filters import FilterValueCache, ReaderFilter
 from .key_indexer import STEP_BYTES, KeyIndexer
 from .key_search import KeySearch
 from .key_watch import KeyWatch
+from .result_expiry import ResultExpiry
 from .scanned_values import ScannedValues
 
 if TYPE_CHECKING:
@@ -153,6 +154,7 @@ class StreamLeader(Leader):
         """The oldest message, if the timer is set to fire by the time that it expires."""
         self._indexer: KeyIndexer | None = None
         self._compaction_deadline_ms = 0
+        self._result_expiry: ResultExpiry | None = None
 
     @property
     def state(self) -> QueueState:
@@ -218,6 +220,8 @@ class StreamLeader(Leader):
             # A new leader indexes the messages again, without these removals.
             self.leader_epoch = -1
             tell(self._ref, RestartLeader())
+        if new != old and self._result_expiry is not None:
+            self._result_expiry = self.indexer.on_indexed = None
         self._retention = new
         self._timer.cancel()
         self._next_to_expire = None
@@ -230,9 +234,13 @@ class StreamLeader(Leader):
     def flush(self) -> None:
         """Deliver new messages to the readers, and enforce retention."""
         state = self.state
+        if self._result_expiry is None and self._retention.expires_results:
+            self._start_result_expiry(state)
         self._index_new_messages(state)
         if not state.is_paused:
             self._deliver(state)
+        if self._result_expiry is not None:
+            self._result_expiry.advance(state)
         if self._indexer is not None:
             self._indexer.release_entry()
         self._unpacker.clear()
@@ -622,18 +630,38 @@ class StreamLeader(Leader):
 
     # Retention
 
+    def _start_result_expiry(self, state: QueueState) -> None:
+        self._result_expiry = ResultExpiry(
+            state,
+            self._features.vhost,
+            self._retention.max_age_ms,
+            self.indexer,
+            stream_log=self._log,
+            ref=self._ref,
+            timer=self._timer,
+            corrections=self._context.clock_corrections,
+        )
+        self.indexer.on_indexed = self._result_expiry.on_indexed
+
     def _enforce_retention(self, state: QueueState) -> None:
         """Submit the removal of messages that exceed the age or size limit."""
         if self._truncating_through >= state.first_sequence or not state.live_count:
             return
-        if self._next_to_expire == state.first_sequence and self._retention.max_bytes is None:
+        has_age_limit = not self._retention.expires_results
+        if self._retention.max_bytes is None and (
+            not has_age_limit or self._next_to_expire == state.first_sequence
+        ):
             return
-        keep_from = max(self._first_within_max_age(state), self._first_within_max_bytes(state))
+        keep_from = self._first_within_max_bytes(state)
+        if has_age_limit:
+            keep_from = max(keep_from, self._first_within_max_age(state))
         if keep_from > state.first_sequence:
             self._truncating_through = _retention_step_end(state, keep_from) - 1
             span = state.first_sequence, self._truncating_through
             self.rule_check.run(partial(self._truncate, span, self._retention))
-        elif self._retention.max_age_ms is not None and state.arrivals is not None:
+        elif (
+            has_age_limit and self._retention.max_age_ms is not None and state.arrivals is not None
+        ):
             now_ms = self._log.now_ms()
             over_ms = self._context.clock_corrections.end_of_wait(
                 state.arrivals.latest_arrival_time_ms(state.first_sequence),

@@ -128,7 +128,7 @@ async def _end_calls(
         names = {id_: known[id_] for id_ in ended if stored[id_].state == states.REVOKED}
         wanted -= ended
         if request.reports:
-            await store.report(unreported)
+            await store.report(unreported, request.keep_s)
         names |= unreported
         succeeded = [
             id_ for id_ in ended - found.names.keys() if stored[id_].state == states.SUCCESS

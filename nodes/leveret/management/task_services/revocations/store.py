@@ -167,10 +167,11 @@ class RevocationStore:
             return 0
         return await call_queue_leader(self._context, queue, read_local_end)
 
-    async def report(self, names: Mapping[str, str]) -> None:
+    async def report(self, names: Mapping[str, str], keep_s: int | None = None) -> None:
         """Store the state REVOKED in a worker's place, given the tasks' names by their IDs."""
         if self.keeps_results:
-            await self._append(RESULT_STREAM, [revoked_message(*call) for call in names.items()])
+            messages = [revoked_message(id_, name, keep_s) for id_, name in names.items()]
+            await self._append(RESULT_STREAM, messages)
 
     async def _append(self, stream: str, messages: Sequence[tuple[Properties, bytes]]) -> None:
         if not messages:

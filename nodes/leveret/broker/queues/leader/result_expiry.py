@@ -1,0 +1,260 @@
+"""Removes the records of the result stream, each at the time that its app has asked for.
+
+An end is kept for its own time, and takes the earlier states of its call with it. The state of a
+call that hasn't ended stays until the call counts as abandoned.
+
+A cursor reads each record once it is as old as the shortest time in use. Usually, the record is
+then due. If not, its number waits in memory, and a new leader reads it again.
+
+Spec: docs/reference/tasks.md, "How long results are kept".
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from array import array
+from heapq import heappop, heappush
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+from leveret.actors import is_time_slice_used_up, tell
+from leveret.broker.queues.messages import ResumeWork
+from leveret.broker.queues.replicated.key_index import hash_key
+from leveret.task_protocol import lifetimes, states
+from leveret.task_protocol.result_reader import Report
+from leveret.task_protocol.results import NOT_A_TASK_HEADER, SAVED
+
+from .incremental import StepPacer
+from .key_indexer import BATCH_MESSAGES_MAX
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Iterator
+
+    from leveret.actors import Ref
+    from leveret.broker.queues.interfaces import StreamLog
+    from leveret.broker.queues.messages import LeaderEvent
+    from leveret.broker.queues.replicated.state import QueueState
+    from leveret.consensus import ClockCorrections
+
+    from .incremental import WakeTimer
+    from .key_indexer import KeyedMessage, KeyIndexer
+
+log = logging.getLogger(__name__)
+
+DAY_MS: Final = 86_400_000
+ABANDONED_MS: Final = lifetimes.ABANDONED_S * 1000
+STEPS_PER_WAIT: Final = 256
+"""A long wait is rounded up by at most this fraction, so that many records share one time."""
+SAMPLED_RECORDS: Final = 8
+_KEEP_NAME: Final = lifetimes.KEEP_HEADER.encode()
+_KEEP_FIELD_BYTES: Final = len(_KEEP_NAME) + 9
+"""The header's name, its type, and the longest integer."""
+
+
+class ResultExpiry:
+    """The part of the result stream's leader that removes expired records."""
+
+    def __init__(
+        self,
+        state: QueueState,
+        vhost: str,
+        default_ms: int | None,
+        indexer: KeyIndexer,
+        *,
+        stream_log: StreamLog,
+        ref: Ref[LeaderEvent],
+        timer: WakeTimer,
+        corrections: ClockCorrections,
+    ) -> None:
+        self._state = state
+        self._vhost = vhost
+        self._default_ms = default_ms or math.inf
+        """For the records that name no time, such as those of Celery's `rpc://`."""
+        self._shortest_ms = math.inf
+        self._seen_field: bytes | None = None
+        self._indexer = indexer
+        self._log = stream_log
+        self._ref = ref
+        self._timer = timer
+        self._corrections = corrections
+        self._pacer = StepPacer(lambda: tell(ref, ResumeWork()))
+        self._cursor = 1
+        self._cursor_due_ms: float | None = None
+        """When to read the record at the cursor. None if there was none."""
+        self._waiting: dict[int, array[int]] = {}
+        """The records that were read too early, by when to read them again."""
+        self._waiting_times: list[int] = []
+        self._sweep: Iterator[None] | None = None
+        self._expired: set[int] = set()
+        self._abandoned_count = 0
+        self._abandoned_example = b""
+        self._sample_times()
+
+    def _sample_times(self) -> None:
+        """Learn the times in use from both ends of the stream, because no new record may come."""
+        state = self._state
+        for start in state.first_sequence, state.next_sequence - SAMPLED_RECORDS:
+            sequences = self._indexer.sequences(max(start, 1), state.next_sequence)
+            for message in filter(
+                None, map(self._indexer.read, islice(sequences, SAMPLED_RECORDS))
+            ):
+                self.on_indexed(message)
+
+    def on_indexed(self, message: KeyedMessage) -> None:
+        """Note a new record's time. Most records repeat the previous one, and aren't decoded."""
+        at = message.header.find(_KEEP_NAME)
+        field = b"" if at < 0 else message.header[at : at + _KEEP_FIELD_BYTES]
+        if message.key and field != self._seen_field:
+            if self._seen_field is None:
+                self._cursor_due_ms = None
+            self._seen_field = field
+            self._note_time(lifetimes.kept_ms(message.headers) or self._default_ms)
+
+    def _note_time(self, keep_ms: float) -> None:
+        if keep_ms < self._shortest_ms:
+            self._shortest_ms = keep_ms
+            self._cursor_due_ms = None
+
+    @property
+    def _cursor_age_ms(self) -> float:
+        return self._default_ms if self._seen_field is None else self._shortest_ms
+
+    def advance(self, state: QueueState) -> None:
+        """Work for one time slice if a record is due, and set the timer for the next."""
+        self._state = state
+        now_ms = self._log.now_ms()
+        if self._sweep is None:
+            if self._cursor_due_ms is None:
+                self._cursor_due_ms = self._find_cursor_due_ms(now_ms)
+            due_ms = self._cursor_due_ms or math.inf
+            if self._waiting_times:
+                due_ms = min(due_ms, self._waiting_times[0])
+            if now_ms < due_ms:
+                self._timer.wake_no_later_than(due_ms, now_ms)
+                return
+            self._sweep = self._visit_due(now_ms)
+        if not self._indexer.is_busy:  # otherwise its next reply causes a flush
+            self._pacer.try_step(self._step)
+
+    def _step(self) -> None:
+        assert self._sweep is not None
+        for count, _ in enumerate(self._sweep):
+            if count == BATCH_MESSAGES_MAX or is_time_slice_used_up():
+                break
+        else:
+            self._sweep = None
+            self._cursor_due_ms = None
+            self._report_abandoned()
+        self._indexer.remove_expired(self._expired)
+        self._expired = set()
+        tell(self._ref, ResumeWork())
+
+    def _find_cursor_due_ms(self, now_ms: int) -> float | None:
+        found = next(self._state.live_from(self._cursor), None)
+        if found is None or found[0] >= self._indexer.next_sequence or not self._state.arrivals:
+            return None
+        return self._arrival_ms(found[0], now_ms) + self._cursor_age_ms
+
+    def _arrival_ms(self, sequence: int, now_ms: int) -> int:
+        assert self._state.arrivals is not None
+        arrived_ms = self._state.arrivals.latest_arrival_time_ms(sequence)
+        return self._corrections.end_of_wait(arrived_ms, 0, now_ms)
+
+    def _visit_due(self, now_ms: int) -> Iterator[None]:
+        while self._waiting_times and self._waiting_times[0] <= now_ms:
+            for sequence in self._waiting.pop(heappop(self._waiting_times)):
+                yield from self._visit(sequence)
+                yield
+        for sequence in self._indexer.sequences(self._cursor, self._indexer.next_sequence):
+            if now_ms < self._arrival_ms(sequence, now_ms) + self._cursor_age_ms:
+                return
+            self._cursor = sequence + 1
+            yield from self._visit(sequence)
+            yield
+
+    def _visit(self, sequence: int) -> Iterator[None]:
+        """Remove a record if its time is over, or else plan the next visit."""
+        message = self._indexer.read(sequence)
+        if message is None or message.is_tombstone:  # the indexer removes tombstones
+            return
+        headers = message.headers
+        report = Report.from_headers(headers)
+        now_ms = self._log.now_ms()
+        start_ms = self._arrival_ms(sequence, now_ms)
+        keep_ms = lifetimes.kept_ms(headers)
+        if keep_ms is None:
+            # Nodes report cancels for operators too, and then know no app.
+            least_ms = ABANDONED_MS if report.state == states.REVOKED else 0
+            keep_ms = max(self._default_ms, least_ms)
+        if message.key:
+            self._note_time(keep_ms)
+        is_last_sign = False
+        if not _is_end(report):
+            newest = yield from self._newest_report(message.key, sequence)
+            if newest is None or not newest.replaces(report):
+                is_last_sign = True
+                start_ms = max(start_ms, lifetimes.due_ms(headers))
+                keep_ms += ABANDONED_MS
+            elif _is_end(newest):
+                return  # it goes with that end
+            else:  # It is only history, which an endless task must not pile up.
+                keep_ms = max(keep_ms, DAY_MS)
+        if now_ms < start_ms + keep_ms:
+            if is_last_sign:  # A later state may replace it meanwhile.
+                keep_ms = min(keep_ms, now_ms - start_ms + max(keep_ms - ABANDONED_MS, DAY_MS))
+            self._visit_later(sequence, start_ms + keep_ms, now_ms)
+            return
+        if is_last_sign and NOT_A_TASK_HEADER not in headers:
+            self._abandoned_count += 1
+            self._abandoned_example = message.key
+        if message.key and (_is_end(report) or is_last_sign):
+            yield from self._expire_replaced(message.key, sequence, report)
+        self._expired.add(sequence)
+
+    def _newest_report(self, key: bytes, after: int) -> Generator[None, None, Report | None]:
+        """Return the report of a key's newest record, if that is later than `after`."""
+        stop: int | None = self._indexer.next_sequence
+        while stop and (stop := self._indexer.last_candidate(hash_key(key), stop)) and stop > after:
+            message = self._indexer.read(stop)
+            if message is not None and message.key == key:
+                return Report.from_headers(message.headers)
+            yield
+        return None
+
+    def _expire_replaced(self, key: bytes, sequence: int, report: Report) -> Iterator[None]:
+        """Remove the earlier records that would become the call's state without this one."""
+        for earlier in self._indexer.candidates(hash_key(key), 0, sequence):
+            message = self._indexer.read(earlier)
+            is_same_key = message is not None and message.key == key and not message.is_tombstone
+            if message and is_same_key and report.replaces(Report.from_headers(message.headers)):
+                self._expired.add(earlier)
+            yield
+
+    def _visit_later(self, sequence: int, due_ms: float, now_ms: int) -> None:
+        if due_ms == math.inf:
+            return
+        steps_s = int(due_ms - now_ms) // (1000 * STEPS_PER_WAIT)
+        step_ms = 1000 << max(steps_s.bit_length() - 1, 0)
+        time_ms = math.ceil(due_ms / step_ms) * step_ms
+        if time_ms not in self._waiting:
+            self._waiting[time_ms] = array("Q")
+            heappush(self._waiting_times, time_ms)
+        self._waiting[time_ms].append(sequence)
+
+    def _report_abandoned(self) -> None:
+        if self._abandoned_count:
+            log.warning(
+                "deleted the states of calls that never reported an end, and nothing else for over "
+                "%d days. Calls: %d, such as %r in the virtual host %r",
+                ABANDONED_MS // DAY_MS,
+                self._abandoned_count,
+                self._abandoned_example.decode(errors="replace"),
+                self._vhost,
+            )
+            self._abandoned_count = 0
+
+
+def _is_end(report: Report) -> bool:
+    """Return whether a record's time counts from now on. It does for all that are no state."""
+    return report.is_final or report.state in {SAVED, ""}
