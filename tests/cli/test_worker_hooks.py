@@ -86,6 +86,15 @@ def look():
 
 app.task(name="look")(look)
 app.task(name="look in a thread", pool="threads")(look)
+
+@app.task(name="fail")
+def fail():
+    raise KeyError
+
+@app.task(name="errback")
+def errback(request, error, traceback):
+    pathlib.Path("errback").write_text(",".join(made))
+
 app.conf.worker_max_tasks_per_child = 1
 app.conf.task_async_library = "trio"
 """
@@ -132,6 +141,14 @@ def test_a_child_has_the_set_up_of_its_worker(paper_worker, tmp_path, pool):
     assert (tmp_path / f"closed-{child_pid}").exists()
     for name in ("probe", "metrics", "registered", "deregistered"):
         assert [f"{name}-{worker_pid}"] == [one.name for one in tmp_path.glob(f"{name}-*")]
+
+
+def test_an_errback_has_the_set_up_of_its_task(paper_worker, tmp_path):
+    (tmp_path / "paper.py").write_text(PAPER.replace(', pool="threads"', ""))
+    with paper_worker("-P", "processes") as call, pytest.raises(KeyError):
+        call("fail", link_error={"task": "errback"})
+
+    assert STEPS == (tmp_path / "errback").read_text().split(",")
 
 
 @pytest.mark.parametrize("step", STEPS[3:])

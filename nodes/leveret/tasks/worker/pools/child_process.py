@@ -103,7 +103,7 @@ def start_with_stop_signals_blocked(process: BaseProcess) -> None:
 def run_forked_child(app: App, fd: int) -> None:
     """Run tasks in a forked process, which has inherited the app and the log handlers."""
     atexit._clear()  # those handlers belong to the worker
-    _TaskLoop(fd, calls_errbacks=True).run(set_up_process(app))
+    _TaskLoop(fd).run(set_up_process(app))
     atexit._run_exitfuncs()
     if "sentry_sdk" in sys.modules:  # in Celery, Sentry's own patch of billiard does this
         sys.modules["sentry_sdk"].flush()
@@ -113,7 +113,7 @@ def run_spawned_child(
     start: WorkerStart, connection: Connection, log_level: int, log_path: str | None
 ) -> None:
     """Run tasks in a new interpreter, which imports the app and logs through the worker."""
-    loop = _TaskLoop(os.dup(connection.fileno()), calls_errbacks=False)
+    loop = _TaskLoop(os.dup(connection.fileno()))
     connection.close()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
     print_stacks_on_crash()
@@ -138,18 +138,14 @@ def _exit_with_parent() -> None:
 
 
 class _TaskLoop:
-    """Runs the tasks that the worker sends, and reports their states and results.
+    """Runs the tasks that the worker sends, and reports their states and results."""
 
-    calls_errbacks: call a failed task's errbacks here, as Celery's prefork pool does.
-    """
-
-    def __init__(self, fd: int, *, calls_errbacks: bool) -> None:
+    def __init__(self, fd: int) -> None:
         self.is_stop_due = False
         """Whether this process knows that its task is terminated."""
         self._is_finishing = False
         self._has_checked = False
         """Whether the task looks out for a terminate, whose signal usually overtakes its check."""
-        self._calls_errbacks = calls_errbacks
         self._pipe = ChildPipe(fd, is_blocking=True)
         self._send_lock = interruptible_lock()
         """Taken to send a message, because a task's threads may log or report states."""
@@ -283,8 +279,8 @@ class _TaskLoop:
     def pause(self, task: Any, request: Request, result: TaskResult) -> None:
         """Run the worker's calls, as `TaskContext.pause` does in a thread."""
         app = task.app
-        calls_errbacks = result.is_failure and self._calls_errbacks
-        if not (calls_errbacks or follow_ups.need_context(app, request, result)):
+        # Errbacks run here, because they may need what `worker_process_init` has set up.
+        if not (result.is_failure or follow_ups.need_context(app, request, result)):
             return
         self._is_interruptible = False  # the task's own code has ended
         self._send(_pickle_result(app, request, result, PAUSE_MESSAGE))
