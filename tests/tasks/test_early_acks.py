@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from leveret.actors import Latch
+from leveret.client import Channel
 from leveret.protocols.amqp091 import confirmed_acks, handshake
 from leveret.tasks import App
 from leveret.tasks.config import dialects
@@ -84,6 +85,26 @@ async def test_a_task_starts_once_even_if_its_node_fails_at_its_start(
                 await group.start(node)
 
     assert {0: 1} == starts
+
+
+@pytest.mark.parametrize(("acks_late", "expected"), [(None, {0: 1}), (False, {})])
+async def test_only_a_task_that_asks_for_it_is_lost_with_the_answer_to_its_ack(
+    autojump_clock, monkeypatch, scheme, acks_late, expected
+):
+    monkeypatch.setitem(DEFAULTS, "task_acks_late", value=False)
+    monkeypatch.setattr(dialects, "current", dialects.CELERY)
+    ack_confirmed = Channel.ack_confirmed
+
+    async def lose_answer(channel, messages):
+        return [None for _ in await ack_confirmed(channel, messages)]
+
+    monkeypatch.setattr(Channel, "ack_confirmed", lose_answer)
+    app = farm(starts := Counter(), seconds=0.1, acks_late=acks_late)
+    async with broker() as node, worker(app, node.url):
+        await call(app, 1)
+        await trio.sleep(30)
+
+    assert expected == starts
 
 
 async def test_each_task_starts_once_in_a_rolling_restart(autojump_clock):

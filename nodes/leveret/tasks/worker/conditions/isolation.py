@@ -28,7 +28,9 @@ async def isolate(suspects: SuspectReporter, proceed: Proceed, start: Start) -> 
     if start.action is Action.FAIL:
         attempt.claim.take(in_child=True)
         runs = attempt.facts.unfinished_runs
-        error = WorkerLostError(f"Worker exited prematurely in each of {runs} runs")
+        error = WorkerLostError(
+            f"Worker exited prematurely, or the call was requeued, in each of {runs} runs"
+        )
         return await fail_abandoned_task(attempt.task, attempt.request, error)
     # Even without processes, the count helps a batch: a call that it has crashed runs alone.
     is_counted = attempt.facts.can_isolate or attempt.task._batching is not None

@@ -200,7 +200,12 @@ class SlotRunner:
         Raises:
             RequeueMessage: another worker may have the message.
         """
-        may_start = await self._early_acks.ack(attempt.delivery, is_urgent=True)()
+        answer = self._early_acks.ack(attempt.delivery, is_urgent=True)
+        may_start = await answer()
+        if may_start is None and not attempt.facts.starts_after_confirm:
+            # Nobody has asked for at most once, so repeat the task rather than lose it.
+            self._ownership.expect_early_ack(attempt.request, answer)
+            return
         if may_start is None:
             log.warning(
                 "task %s[%s] has acks_late=False, and the connection broke before the broker "
