@@ -28,7 +28,7 @@ jobs:
           git config --system safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v6
         with:
-          fetch-depth: 0 # the upgrade tests run earlier releases
+          fetch-depth: 0 # the upgrade tests run the previous release
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
         with:

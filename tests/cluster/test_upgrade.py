@@ -332,14 +332,14 @@ def test_a_held_format_allows_a_rollback_before_the_final_upgrade(
         assert {0} == {node.put_aside for node in now.nodes}
 
     work(0)
-    ctl(first, "set_global_parameter", "hPREVIOUS_FORMAT", "true")
+    ctl(first, "set_global_parameter", "hold_format", "true")
     install_everywhere(None)
     work(1)
     assert "The format is held" in ctl(first, "cluster", "status")
     install_everywhere(old)
     work(2)
     install_everywhere(None)
-    ctl(first, "clear_global_parameter", "hPREVIOUS_FORMAT")
+    ctl(first, "clear_global_parameter", "hold_format")
     for member in members:
         wait_format(member, NEWEST_FORMAT)
 
