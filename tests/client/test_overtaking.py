@@ -58,12 +58,13 @@ async def test_concurrent_requests_get_their_own_replies(
             for name in ("a", "b", "c", "got", "purged"):
                 await channel.declare_queue(name)
                 await channel.publish(name.encode(), name)
+            await channel.declare_queue("published")
             async with loops.open_nursery() as nursery:
                 for name in ("a", "b", "c"):
                     nursery.start_soon(consume, channel, name, bodies)
                 nursery.start_soon(get, channel)
                 nursery.start_soon(purge, channel)
-                nursery.start_soon(channel.publish, b"new", "new")
+                nursery.start_soon(channel.publish, b"new", "published")
                 nursery.start_soon(channel.declare_queue, "declared")
         assert connection.statistics().recoveries == 0
 

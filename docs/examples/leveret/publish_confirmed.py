@@ -16,9 +16,8 @@ async def main() -> None:
     async with connect(options.url) as connection, connection.channel() as channel:
         await channel.declare_queue("confirmed")
         try:
-            # A hundred messages are under way before their confirms; the block's end waits for
-            # all. Without `mandatory`, one that fits no queue would be dropped and confirmed.
-            async with channel.publisher(options.queue, mandatory=True, window=100) as publisher:
+            # A hundred messages are under way at a time. The block's end waits for all confirms.
+            async with channel.publisher(options.queue, window=100) as publisher:
                 for number in range(options.count):
                     await publisher.send(f"message {number}".encode())
         except Unroutable as error:

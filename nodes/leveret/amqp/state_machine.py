@@ -362,7 +362,10 @@ class ProtocolStateMachine:
             self.frame_max = method.frame_max
             # RabbitMQ allows a payload of frame_max bytes, eight more than the specification, and
             # some clients rely on that. Without a limit, a frame may be as large as a message.
-            self._payload_max = method.frame_max or max(self._message_size_max, FRAME_MAX_INITIAL)
+            # A client takes such frames in any case: brokers add headers to a message, and pass on
+            # those of a publisher with larger frames. Refusing one would block its queue for good.
+            limit = method.frame_max if self.role is Role.SERVER else 0
+            self._payload_max = limit or max(self._message_size_max, FRAME_MAX_INITIAL)
             self.channel_max = method.channel_max
 
     # Errors

@@ -31,7 +31,7 @@ class BasePublisher(Generic[A]):
         routing_key: str,
         exchange: str,
         properties: Properties | None,
-        mandatory: bool,
+        mandatory: bool | None,
         window: int,
         on_settled: Callable[[bytes, Exception | None], None] | None = None,
     ) -> None:

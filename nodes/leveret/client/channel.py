@@ -43,7 +43,16 @@ from .core.window import PendingPublish
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
 from .durations import limit_or_inf
-from .errors import ClientError, Misuse, OwnershipLost, ReplyLost, TimedOut, copy_error
+from .errors import (
+    ClientError,
+    InvalidArgument,
+    MessageTooLarge,
+    Misuse,
+    OwnershipLost,
+    ReplyLost,
+    TimedOut,
+    copy_error,
+)
 from .message import Message
 from .payloads import Payload, encode_payload
 from .publisher import Publisher
@@ -160,7 +169,7 @@ class Channel(ChannelDeclarations):
         exchange: str = "",
         properties: Properties | None = None,
         headers: Mapping[str, Value] | None = None,
-        mandatory: bool = False,
+        mandatory: bool | None = None,
         owner: Owner | None = None,
     ) -> None:
         """Publish a message, and wait for its confirm if the channel has confirms.
@@ -174,16 +183,17 @@ class Channel(ChannelDeclarations):
         - `exchange`: the exchange's name, or "" for the default exchange.
         - `properties`: headers, content type and so on. Without them, the message is persistent.
         - `headers`: your own headers, which are added to those in `properties`.
-        - `mandatory`: raise `Unroutable` if no queue gets the message.
+        - `mandatory`: raise `Unroutable` if no queue gets the message. That is the default for the
+          default exchange, except for replies, and on a channel without confirms.
         - `owner`: raise `OwnershipLost` instead of publishing, if somebody else has taken over.
 
         The call waits while the broker blocks publishers. If it is cancelled or times out, the
         message may have been published, and isn't sent again.
 
         Raises:
-            Unroutable: the message is mandatory, and matches no queue.
+            Unroutable: the queue doesn't exist, or a mandatory message matches none.
             PublishRefused: the broker refused the message, usually because a queue is full.
-            MessageTooLarge: the body exceeds the broker's limit.
+            MessageTooLarge: the body or the headers exceed the broker's limit.
             NotFound: the exchange doesn't exist.
             AccessRefused: the user may not write to the exchange.
             ChannelClosed: the channel is closed.
@@ -194,7 +204,7 @@ class Channel(ChannelDeclarations):
             >>> async def main() -> None:
             ...     async with connect(url) as connection, connection.channel() as channel:
             ...         try:
-            ...             await channel.publish(b"lost", "nobody-has-this-one", mandatory=True)
+            ...             await channel.publish(b"lost", "nobody-has-this-one")
             ...         except Unroutable as error:
             ...             print(error.reply_code)
             >>> trio.run(main)
@@ -222,27 +232,28 @@ class Channel(ChannelDeclarations):
                 "mandatory=True needs a channel with confirms. Without confirms, the client "
                 "cannot tell whether the broker has returned the message"
             )
-        if not is_held and self._try_send(message):
+        if not is_held and self._try_send(message, mandatory=mandatory):
             await connection._wait_drained()
         else:
-            await connection._limit(self._send_later(message, is_held=is_held))
+            try_send = partial(self._try_send, message, mandatory=mandatory)
+            await connection._limit(self._send_later(try_send, is_held=is_held))
 
     async def _publish_held(self, publish: Callable[[], PendingPublish]) -> None:
         pending = await self._connection._publish_in_order(publish, self._abandon)
         await self._loop.wait_for(pending, partial(self._abandon, pending))
 
-    async def _send_later(self, message: tuple[str, str, bytes, bytes], *, is_held: bool) -> None:
+    async def _send_later(self, try_send: Callable[[], bool], *, is_held: bool) -> None:
         connection = self._connection
-        is_sent = is_held and await connection._publish_in_order(partial(self._try_send, message))
+        is_sent = is_held and await connection._publish_in_order(try_send)
         if not is_sent:
-            while not self._try_send(message):
+            while not try_send():
                 await connection._wait_ready()
                 if (commit := self._core.transaction.pending_commit) is not None:
                     with suppress(ClientError):
                         await self._loop.wait_for(commit)
         await connection._wait_drained()
 
-    def _try_send(self, message: tuple[str, str, bytes, bytes]) -> bool:
+    def _try_send(self, message: tuple[str, str, bytes, bytes], *, mandatory: bool | None) -> bool:
         """Publish without a confirm. Return False during a reconnect or a commit."""
         if self._connection._core.state is not State.READY:
             return False
@@ -250,7 +261,7 @@ class Channel(ChannelDeclarations):
         if core.transaction.pending_commit is not None:
             return False
         core.transaction.check_not_lost()
-        core.publish(*message, mandatory=False)
+        core.publish(*message, mandatory=mandatory)
         return True
 
     def publish_now(
@@ -286,7 +297,7 @@ class Channel(ChannelDeclarations):
 
     async def publish_all(
         self,
-        messages: Iterable[tuple[str, str, Properties | None, bytes, bool]],
+        messages: Iterable[tuple[str, str, Properties | None, bytes, bool | None]],
         *,
         declare: Mapping[str, Mapping[str, Value]] | None = None,
         owner: Owner | None = None,
@@ -294,7 +305,8 @@ class Channel(ChannelDeclarations):
         """Publish several messages in order, and wait for all their confirms.
 
         Each message is a tuple of exchange, routing key, properties, body and the flag `mandatory`.
-        The result has an item for each: None, or the error that `publish` would raise.
+        With None for the flag, the default of `publish` applies. The result has an item for each
+        message: None, or the error that `publish` would raise.
 
         - `declare`: the arguments of durable queues, by name. Such a queue is declared right before
           a message with that routing key, which saves a round trip. The message can then also fail
@@ -326,19 +338,28 @@ class Channel(ChannelDeclarations):
             self._check_owners(owner)
         sent: list[PendingPublish] = []
 
+        # All are encoded first, so that a bad header raises before anything is sent.
+        encoded = [
+            (exchange, key, header_template(properties).encode(len(body)), body, mandatory)
+            for exchange, key, properties, body, mandatory in messages
+        ]
+
         def publish() -> None:
-            sent[:] = [
-                self._core.publish(
-                    exchange,
-                    routing_key,
-                    header_template(properties).encode(len(body)),
-                    body,
-                    mandatory=mandatory,
-                    declare=declare.get(routing_key) if declare else None,
-                    owner=owner,
-                )
-                for exchange, routing_key, properties, body, mandatory in messages
-            ]
+            for exchange, routing_key, header, body, mandatory in encoded:
+                try:
+                    pending = self._core.publish(
+                        exchange,
+                        routing_key,
+                        header,
+                        body,
+                        mandatory=mandatory,
+                        declare=declare.get(routing_key) if declare else None,
+                        owner=owner,
+                    )
+                except (InvalidArgument, MessageTooLarge) as error:
+                    pending = PendingPublish(exchange, routing_key, header, body, bool(mandatory))
+                    pending.fail(error)
+                sent.append(pending)
 
         connection = self._connection
         errors: list[ClientError | None] = []
@@ -377,7 +398,7 @@ class Channel(ChannelDeclarations):
         *,
         exchange: str = "",
         properties: Properties | None = None,
-        mandatory: bool = False,
+        mandatory: bool | None = None,
         window: int = 100,
         on_settled: Callable[[bytes, Exception | None], None] | None = None,
     ) -> Publisher:
@@ -880,7 +901,9 @@ class Channel(ChannelDeclarations):
             b'abab' 7
         """
         reply_to, reply_properties = reply_destination(request, properties)
-        await self.publish(body, reply_to, properties=reply_properties, headers=headers)
+        await self.publish(
+            body, reply_to, properties=reply_properties, headers=headers, mandatory=False
+        )
 
     async def _ensure_reply_consumer(self) -> None:
         """Start the consumer for replies, unless it is already running."""

@@ -79,6 +79,7 @@ class ChannelRequests:
         Raises:
             TransactionLost: the connection broke earlier, so the broker has rolled back.
             ConnectionLost: the connection broke during the commit, so the outcome is unknown.
+            Unroutable: a message's queue doesn't exist. The rest of the transaction is committed.
 
         Examples:
             >>> async def main() -> None:

@@ -44,6 +44,10 @@ class Misuse(ClientError, RuntimeError):
     """The program made a call that isn't allowed. The message says what to call instead."""
 
 
+class InvalidArgument(Misuse, ValueError):
+    """AMQP can't carry an argument, such as a name of more than 255 bytes. Nothing was sent."""
+
+
 class ConnectFailed(ClientError):
     """No address could be reached. `attempts` lists each address and the reason why it failed.
 
@@ -151,7 +155,7 @@ class PreconditionFailed(ChannelClosed):
 
 
 class MessageTooLarge(PreconditionFailed):
-    """The body exceeds the broker's limit. Split it, or store it elsewhere and send a reference.
+    """The body or the headers exceed the broker's limit. Send a reference to the data instead.
 
     Examples:
         >>> channel_error(406, "PRECONDITION_FAILED - message size 9 is larger than configured "
@@ -161,13 +165,13 @@ class MessageTooLarge(PreconditionFailed):
 
     @property
     def size_max(self) -> int:
-        """The broker's limit in bytes, or 0 if it is unknown."""
+        """The broker's limit for a body in bytes, or 0 if the broker hasn't named it."""
         match = _TOO_LARGE_PATTERN.search(self.reply_text)
         return int(match[1]) if match else 0
 
 
 class Unroutable(BrokerError):
-    """A mandatory message matched no queue. Declare or bind the queue.
+    """A message matched no queue, so it wasn't stored. Declare or bind the queue.
 
     The error has the message's `exchange`, `routing_key`, `body` and `properties`.
     """
@@ -253,6 +257,18 @@ def is_transient(error: ClientError) -> bool:
     return error.reply_code == 506 or (
         error.reply_code == 404 and "has no leader" in error.reply_text
     )
+
+
+def is_permanent(error: BaseException | None) -> bool:
+    """Return whether a message has failed for its content or its route, so that no retry helps.
+
+    Examples:
+        >>> is_permanent(channel_error(404, "NOT_FOUND - no exchange 'x' in vhost '/'"))
+        True
+    """
+    if isinstance(error, NotFound):
+        return error.reply_text.startswith("NOT_FOUND - no exchange ")
+    return isinstance(error, InvalidArgument | PreconditionFailed | Unroutable)
 
 
 def copy_error(error: ClientError) -> ClientError:

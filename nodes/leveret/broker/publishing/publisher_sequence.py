@@ -11,10 +11,11 @@ import re
 from typing import Final, NamedTuple
 
 from leveret.amqp import errors
-
-PUBLISHER_ID_BYTES_MAX: Final = 128
-START_SEQUENCE_MAX: Final = (1 << 63) - 1
-"""The largest starting sequence number that a publisher may announce."""
+from leveret.extensions.deduplication import (
+    PUBLISHER_ID_BYTES_MAX,
+    START_SEQUENCE_MAX,
+    is_valid_start,
+)
 
 _PREFIX: Final = "publisher="
 _OUT_OF_BAND_PATTERN: Final = re.compile(r"publisher=(?P<id>\S+) after=(?P<after>[0-9]{1,19})")
@@ -38,11 +39,7 @@ def parse_publisher_sequence(out_of_band: str) -> PublisherSequence | None:
     if not out_of_band.startswith(_PREFIX):
         return None
     found = _OUT_OF_BAND_PATTERN.fullmatch(out_of_band)
-    if (
-        found is None
-        or len(found["id"].encode()) > PUBLISHER_ID_BYTES_MAX
-        or (after := int(found["after"])) > START_SEQUENCE_MAX
-    ):
+    if found is None or not is_valid_start(found["id"], after := int(found["after"])):
         raise errors.syntax_error(
             f"out_of_band must be 'publisher=ID after=N', ID without spaces and of up to "
             f"{PUBLISHER_ID_BYTES_MAX} octets, N up to {START_SEQUENCE_MAX}; it is '{out_of_band}'"

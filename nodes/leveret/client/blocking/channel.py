@@ -94,7 +94,7 @@ class Channel(ChannelDeclarations):
         exchange: str = "",
         properties: Properties | None = None,
         headers: Mapping[str, Value] | None = None,
-        mandatory: bool = False,
+        mandatory: bool | None = None,
     ) -> None:
         """Publish a message, and wait for its confirm if the channel has confirms.
 
@@ -107,15 +107,16 @@ class Channel(ChannelDeclarations):
         - `exchange`: the exchange's name, or "" for the default exchange.
         - `properties`: headers, content type and so on. Without them, the message is persistent.
         - `headers`: your own headers, which are added to those in `properties`.
-        - `mandatory`: raise `Unroutable` if no queue gets the message.
+        - `mandatory`: raise `Unroutable` if no queue gets the message. That is the default for the
+          default exchange, except for replies, and on a channel without confirms.
 
         The call waits while the broker blocks publishers. If it is cancelled or times out, the
         message may have been published, and isn't sent again.
 
         Raises:
-            Unroutable: the message is mandatory, and matches no queue.
+            Unroutable: the queue doesn't exist, or a mandatory message matches none.
             PublishRefused: the broker refused the message, usually because a queue is full.
-            MessageTooLarge: the body exceeds the broker's limit.
+            MessageTooLarge: the body or the headers exceed the broker's limit.
             NotFound: the exchange doesn't exist.
             AccessRefused: the user may not write to the exchange.
             ChannelClosed: the channel is closed.
@@ -125,7 +126,7 @@ class Channel(ChannelDeclarations):
         Examples:
             >>> with connect(url) as connection, connection.channel() as channel:
             ...     try:
-            ...         channel.publish(b"lost", "nobody-has-this-one", mandatory=True)
+            ...         channel.publish(b"lost", "nobody-has-this-one")
             ...     except Unroutable as error:
             ...         print(error.reply_code)
             312
@@ -145,7 +146,7 @@ class Channel(ChannelDeclarations):
         )
 
     def _publish(
-        self, exchange: str, routing_key: str, header: bytes, data: bytes, *, mandatory: bool
+        self, exchange: str, routing_key: str, header: bytes, data: bytes, *, mandatory: bool | None
     ) -> None:
         connection = self._connection
         if connection._core.blocked is not None:
@@ -173,7 +174,7 @@ class Channel(ChannelDeclarations):
                 commit = self._core.transaction.pending_commit
                 if commit is None:
                     self._core.transaction.check_not_lost()
-                    self._core.publish(exchange, routing_key, header, data, mandatory=False)
+                    self._core.publish(exchange, routing_key, header, data, mandatory=mandatory)
                     connection._flush()
                     break
             try:
@@ -192,7 +193,7 @@ class Channel(ChannelDeclarations):
         exchange: str = "",
         properties: Properties | None = None,
         headers: Mapping[str, Value] | None = None,
-        mandatory: bool = False,
+        mandatory: bool | None = None,
         declare: Mapping[str, Value] | None = None,
     ) -> Future[None]:
         """Publish a message without waiting, and return a future for its confirm.
@@ -262,7 +263,7 @@ class Channel(ChannelDeclarations):
         *,
         exchange: str = "",
         properties: Properties | None = None,
-        mandatory: bool = False,
+        mandatory: bool | None = None,
         window: int = 100,
     ) -> Publisher:
         """Return a `Publisher`, which lets up to `window` messages be unconfirmed at a time.
@@ -582,7 +583,7 @@ class Channel(ChannelDeclarations):
             b'abab'
         """
         reply_to, reply_properties = reply_destination(request, properties)
-        self.publish(body, reply_to, properties=reply_properties, headers=headers)
+        self.publish(body, reply_to, properties=reply_properties, headers=headers, mandatory=False)
 
     def _ensure_reply_consumer(self) -> None:
         """Start the consumer for replies, unless it is already running."""

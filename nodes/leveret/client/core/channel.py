@@ -23,6 +23,7 @@ from leveret.client.errors import (
     ChannelClosed,
     ClientError,
     ConnectionLost,
+    InvalidArgument,
     MessageTooLarge,
     ReplyLost,
     channel_error,
@@ -30,16 +31,17 @@ from leveret.client.errors import (
 )
 from leveret.extensions.resumption import OFFER_MARK, TIMED_OUT
 
+from .checks import check_publisher, encode_checked, headers_too_large, stream_misuse
 from .consumer import ChannelConsumers, ConsumerCore
 from .future import Future
 from .message import BaseMessage
 from .owners import Holder, Owner, Ownership, needs_check, owner_arguments, to_wire
 from .pending_calls import MethodCall, PendingCalls, ReplyTypes
-from .requests import PendingRequests
+from .requests import PendingRequests, is_reply
 from .settlements import Settlements
 from .topology import Topology
 from .transaction import Transaction
-from .window import ConfirmWindow, DeclaringPublish, PendingPublish
+from .window import ConfirmWindow, DeclaringPublish, PendingPublish, unroutable_error
 from .wire import Wire
 
 log = logging.getLogger("leveret.client")
@@ -226,6 +228,8 @@ class ChannelCore:
             ClientError: the channel is closed.
         """
         self.check_open()
+        if isinstance(method, _NOT_FOR_STREAMS) and self.topology.is_stream(method.queue):
+            raise stream_misuse(method.NAME)
         return self.start_call(MethodCall(method, reply_types, is_repeatable=is_repeatable))
 
     def start_call(self, call: MethodCall) -> MethodCall:
@@ -280,8 +284,10 @@ class ChannelCore:
 
     def set_qos(self, count: int) -> MethodCall:
         """Set the prefetch limit that all consumers of the channel share."""
-        self.consumers.qos = spec.BasicQos(prefetch_count=count, is_global=True)
-        return self.call(self.consumers.qos, spec.BasicQosOk)
+        qos = spec.BasicQos(prefetch_count=count, is_global=True)
+        encode_checked(qos, self._wire.payload_max)  # before it replaces the last limit
+        self.consumers.qos = qos
+        return self.call(qos, spec.BasicQosOk)
 
     def close(self) -> Future[object]:
         """Send channel.close. If the broker doesn't reply, the caller must call `close_locally`."""
@@ -317,10 +323,15 @@ class ChannelCore:
             self._calls_awaiting_cancel.append(call)
             return
         call.sent_method = self.topology.with_current_name(call.method)
+        try:
+            payload = encode_checked(call.sent_method, self._wire.payload_max)
+        except InvalidArgument as error:
+            call.fail(error)
+            return
         self._pending_calls.add(call)
         if self.settlements.epoch.unsent_acks:
             self.settlements.flush()
-        self._wire.write(self.number, call.sent_method)
+        self._wire.write(self.number, call.sent_method, payload)
         if isinstance(call.method, spec.TxCommit | spec.TxRollback):
             self.transaction.pending_commit = call
 
@@ -351,18 +362,20 @@ class ChannelCore:
         header: bytes,
         body: bytes,
         *,
-        mandatory: bool,
+        mandatory: bool | None,
         declare: Mapping[str, Value] | None = None,
         owner: Owner | None = None,
     ) -> PendingPublish:
         """Publish a message. Without confirms, the future is complete at once.
 
+        mandatory: with None, it is set if the message names its queue, isn't a reply, and gets an
+            answer from the broker: a confirm, or the end of its transaction.
         declare: first declare the durable queue `routing_key` with these arguments. This gets no
             reply of its own; the message's confirm shows that it succeeded.
 
         Raises:
-            MessageTooLarge: the body exceeds the broker's limit.
-            Misuse: the exchange or the routing key can't be encoded.
+            MessageTooLarge: the body or the headers exceed the broker's limit.
+            InvalidArgument: the exchange, the routing key or `declare` can't be encoded.
             ClientError: the channel is closed.
         """
         if self.error is not None:
@@ -373,6 +386,10 @@ class ChannelCore:
                 f"{self._wire.body_size_max}. Split the message, or store its body elsewhere and "
                 "send a reference"
             )
+        if mandatory is None:
+            mandatory = not exchange and (self.confirms or self.transaction.is_enabled)
+            if mandatory and isinstance(routing_key, str) and routing_key[:4] == "amq.":
+                mandatory = not is_reply(routing_key, header)
         kind = PendingPublish if declare is None else DeclaringPublish
         pending = kind(exchange, routing_key, header, body, mandatory)
         self.confirm_window.check_encodable(pending)
@@ -385,6 +402,8 @@ class ChannelCore:
                 return pending
             if needs_check(owner, routing_key):
                 pending.name_owner(self._wire)
+        if len(pending.header) > self._wire.payload_max:
+            raise headers_too_large(len(pending.header), self._wire.payload_max)
         if declare is not None:
             assert isinstance(pending, DeclaringPublish)
             if pending.names_owner and isinstance(owner, Ownership):
@@ -396,8 +415,9 @@ class ChannelCore:
                 nowait=True,
                 arguments=self.supported_arguments(declare),
             )
+            payload = encode_checked(pending.declaration, self._wire.payload_max)
             if self.settlements.is_channel_open:
-                self._wire.write(self.number, pending.declaration)
+                self._wire.write(self.number, pending.declaration, payload)
         if self.topology.recent_deletions.unused_routes:
             self.topology.recent_deletions.on_publish(exchange, routing_key)
         self.published_count += 1
@@ -421,6 +441,7 @@ class ChannelCore:
         """
         if name == self.publisher and first == self.confirm_window.next_sequence:
             return
+        check_publisher(name, first)
         self.publisher = name
         self.confirm_window.restart_at(first)
         if self.settlements.is_channel_open:  # or else `open` names the publisher
@@ -429,6 +450,8 @@ class ChannelCore:
 
     def encode_publish(self, exchange: str, routing_key: str, header: bytes, body: bytes) -> bytes:
         """Encode the frames of a publish without confirm, for a caller that sends them itself."""
+        if len(header) > self._wire.payload_max:
+            raise headers_too_large(len(header), self._wire.payload_max)
         method = _encode_publish_method(exchange, routing_key)
         frame_max = self._wire.payload_max + FRAME_OVERHEAD
         return encode_content(self.number, method, header, body, frame_max)
@@ -520,6 +543,7 @@ class ChannelCore:
             arguments=arguments,
         )
         consumer.is_resumable = is_resumable and not no_ack
+        encode_checked(spec.BasicQos(prefetch_count=prefetch), self._wire.payload_max)
         self.consumers.add(consumer)
         return consumer
 
@@ -574,7 +598,12 @@ class ChannelCore:
 
     def _on_content(self, event: ContentReceived) -> None:
         method = event.method
-        if isinstance(method, spec.BasicReturn):
+        if isinstance(method, spec.BasicReturn) and self.transaction.is_enabled:
+            if self.transaction.return_error is None:
+                error = unroutable_error(method, event.header, event.body)
+                error.args = (f"{error} The rest of the transaction was committed.",)
+                self.transaction.return_error = error
+        elif isinstance(method, spec.BasicReturn):
             self.confirm_window.on_basic_return(method, event.header, event.body)
         elif isinstance(method, spec.BasicGetOk):
             pending_call = self._pending_calls.oldest
@@ -615,9 +644,14 @@ class ChannelCore:
                 self.topology.note_existence(call.method)
             if not self.is_for_recovery:
                 self.topology.record(call.method, method)
+        return_error = None
         if isinstance(call.method, spec.TxCommit | spec.TxRollback):
+            return_error = self.transaction.return_error
             self._on_transaction_end()
-        call.succeed(value)
+        if return_error is None:
+            call.succeed(value)
+        else:
+            call.fail(return_error)
         if self._calls_awaiting_cancel and not self._pending_calls.is_cancelling:
             held = self._calls_awaiting_cancel
             self._calls_awaiting_cancel = deque()
@@ -676,6 +710,7 @@ def _encode_publish_method(exchange: str, routing_key: str) -> bytes:
     return spec.BasicPublish(exchange=exchange, routing_key=routing_key).encode()
 
 
+_NOT_FOR_STREAMS: Final = (spec.BasicGet, spec.QueuePurge)
 _PUBLISH_IDS: Final = (spec.BasicPublish.CLASS_ID, spec.BasicPublish.METHOD_ID)
 _QUEUE_DECLARE_IDS: Final = (spec.QueueDeclare.CLASS_ID, spec.QueueDeclare.METHOD_ID)
 CHANNEL_CLOSE: Final = spec.ChannelClose(reply_code=200, reply_text="", class_id=0, method_id=0)

@@ -43,6 +43,7 @@ from leveret.extensions import liveness
 from leveret.extensions.deletion_notices import CONTROL_CHANNEL, DELETION_NOTICES
 
 from .channel import CHANNEL_CLOSE, ChannelCore
+from .checks import check_publisher, encode_checked
 from .future import Future
 from .heartbeats import Heartbeats
 from .login import Login
@@ -346,6 +347,8 @@ class ConnectionCore:
             ClientError: the connection is closed, or has no channel left.
         """
         self.check_open()
+        if publisher is not None:
+            check_publisher(*publisher)
         protocol = self.wire.protocol
         highest_number = protocol.channel_max or _CHANNEL_NUMBER_MAX
         unused = (n for n in range(2, highest_number + 1) if n not in self.channels)
@@ -388,6 +391,7 @@ class ConnectionCore:
         """Send the broker a new password or token before the old one expires."""
         self.check_open()
         method = spec.ConnectionUpdateSecret(new_secret=secret.encode(), reason=reason)
+        encode_checked(method, self.wire.payload_max)
         call = MethodCall(method, spec.ConnectionUpdateSecretOk)
         if self.is_ready:
             self._secret_updates.append(call)

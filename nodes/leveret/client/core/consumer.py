@@ -18,6 +18,7 @@ from leveret.client.errors import (
     ChannelClosed,
     ClientError,
     ConsumerCancelled,
+    Misuse,
     NotFound,
     OwnershipLost,
     is_transient,
@@ -30,6 +31,7 @@ from leveret.extensions.resumption import (
     SHARED_MARK,
 )
 
+from .checks import stream_misuse
 from .future import Future
 from .message import STREAM_OFFSET, BaseMessage
 from .owners import Ownership, to_wire
@@ -244,15 +246,30 @@ class ChannelConsumers:
         self._settlements = settlements
         self._topology = topology
         self._send_call = send_call
+        settlements.reads_stream = self._reads_stream
+
+    def _reads_stream(self, tag: bytes) -> bool:
+        consumer = self.active.get(tag) or self._recently_cancelled.get(tag)
+        return consumer is not None and consumer.reads_stream
 
     def add(self, consumer: ConsumerCore) -> None:
-        """Start a consumer, now or when the channel is opened."""
+        """Start a consumer, now or when the channel is opened.
+
+        Raises:
+            Misuse: its tag is in use, or it reads a stream without acknowledgements.
+        """
         # A delivery's offset header proves nothing: it may have been copied into another queue.
-        declaration = self._topology.queue_declaration(consumer.queue)
-        if declaration is not None and declaration.arguments.get("x-queue-type") == "stream":
+        if self._topology.is_stream(consumer.queue):
             consumer.track_offsets()
+        if consumer.reads_stream and consumer.no_ack:
+            raise stream_misuse("no_ack")
         previous = self.active.get(consumer.encoded_tag)
-        if previous is not None and previous.cancel_call is not None:
+        if previous is not None and previous.cancel_call is None:
+            raise Misuse(
+                f"this channel already has a consumer with the tag {consumer.tag!r}. Choose "
+                "another tag, or leave it out"
+            )
+        if previous is not None:
             self._waiting_for_tag.append(consumer)
             return
         name = self._topology.add_consumer(consumer.queue)
@@ -407,8 +424,11 @@ class ChannelConsumers:
             deferred = self._waiting_for_tag
             self._waiting_for_tag = []
             for waiting in deferred:
-                if not waiting.is_finished:
-                    self.add(waiting)
+                try:
+                    if not waiting.is_finished:
+                        self.add(waiting)
+                except Misuse as error:
+                    waiting.on_refused(error)
 
         call.on_done = on_done
         self._send_call(call)

@@ -17,7 +17,7 @@ Body = bytes | bytearray | memoryview
 """The types that a message body may have."""
 _CLASS_AND_WEIGHT: Final = 60 << 16
 _pack_header_prefix: Final = Struct(">IQ").pack
-_HEADER_PREFIX_BYTES: Final = 12  # the class, the weight and the body size
+HEADER_PREFIX_BYTES: Final = 12  # the class, the weight and the body size
 _TEMPLATE_CACHE_MAX: Final = 256
 _property_values = attrgetter(*(name for name, _ in PROPERTIES))
 
@@ -56,7 +56,7 @@ class HeaderTemplate:
         Raise TypeError or ValueError if a value doesn't fit its AMQP type.
         """
         try:
-            self._encoded_properties = properties.encode(0)[_HEADER_PREFIX_BYTES:]
+            self._encoded_properties = properties.encode(0)[HEADER_PREFIX_BYTES:]
         except (TypeError, ValueError, AttributeError):
             _check_each(properties)
             raise

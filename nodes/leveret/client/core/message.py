@@ -10,6 +10,7 @@ from leveret.amqp import Delivery, Properties
 from leveret.amqp.fields import Table
 from leveret.client.errors import AlreadySettled
 
+from .checks import stream_misuse
 from .future import Future
 from .settlements import Arrival, DeliveryEpoch, Release, Settlement, Settlements
 
@@ -163,6 +164,13 @@ class BaseMessage(Delivery):
         epoch = self._epoch
         if epoch is None:
             raise self._already_settled_error()
+        if (
+            refuse
+            and not (release or epoch.has_ended)
+            and self._settlements.wire.capabilities.is_leveret  # newer RabbitMQs allow it
+            and self._settlements.reads_stream(self.consumer_tag)
+        ):
+            raise stream_misuse("nack and reject")
         if multiple and (settle_earlier := self._settlements.settle_earlier) and not self.is_stale:
             arrival = None if self._session is None else self._arrival
             multiple = settle_earlier(self.delivery_tag, arrival, refuse=refuse, requeue=requeue)

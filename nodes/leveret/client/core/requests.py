@@ -14,6 +14,13 @@ REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
 """The pseudo-queue to consume for direct reply-to."""
 
 
+def is_reply(queue: str, header: bytes) -> bool:
+    """Return whether a message answers a requester whose address ends with its connection."""
+    if queue.startswith("amq.gen"):  # the broker has named this queue
+        return Properties.decode(header).correlation_id is not None
+    return queue.startswith(REPLY_QUEUE)
+
+
 class PendingRequests:
     """Matches replies to a channel's RPC requests. `reply_to` is the queue for the replies."""
 

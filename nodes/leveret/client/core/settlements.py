@@ -198,6 +198,8 @@ class Settlements:
         """The number of acks and rejections that were dropped because the channel had been lost."""
         self._channel_number = channel_number
         self._transaction = transaction
+        self.reads_stream: Callable[[bytes], bool] = lambda _: False
+        """Says whether the consumer with this tag is known to read a stream."""
         self.settle_earlier: SettleEarlier | None = None
         """Set once the channel has had a resumable consumer."""
 

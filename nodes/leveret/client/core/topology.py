@@ -55,6 +55,11 @@ class Topology:
         """Return this connection's declaration of `queue`, or None."""
         return self._queues.get(queue)
 
+    def is_stream(self, queue: str) -> bool:
+        """Return whether this connection has declared `queue` as a stream."""
+        declaration = self._queues.get(queue)
+        return declaration is not None and declaration.arguments.get("x-queue-type") == "stream"
+
     def _original_name(self, queue: str) -> str:
         return self._original_names.get(queue, queue)
 

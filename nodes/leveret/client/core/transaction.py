@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from leveret.client.errors import Misuse, TransactionLost
+from leveret.client.errors import Misuse, TransactionLost, Unroutable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,6 +26,8 @@ class Transaction:
         self.is_lost = False
         """Whether the broker has rolled the transaction back, and the program hasn't been told
         yet."""
+        self.return_error: Unroutable | None = None
+        """The error of the first message that the broker has returned during the commit."""
         self.pending_commit: MethodCall | None = None
         """The commit or rollback call that is waiting for its reply, if any."""
         self.deferred_calls: list[MethodCall] = []
@@ -69,7 +71,7 @@ class Transaction:
 
     def pop_deferred_calls(self) -> list[MethodCall]:
         """Clear the pending commit and all deferred work, and return the deferred calls."""
-        self.pending_commit = None
+        self.pending_commit = self.return_error = None
         self.deferred_settlements.clear()
         calls = self.deferred_calls
         self.deferred_calls = []

@@ -21,14 +21,15 @@ from leveret.amqp.properties import with_table_entry
 from leveret.client.errors import (
     ChannelClosed,
     ClientError,
+    InvalidArgument,
     MessageTooLarge,
-    Misuse,
     OwnershipLost,
     PublishRefused,
     Unroutable,
     copy_error,
 )
 
+from .checks import headers_too_large
 from .future import Future
 from .owners import Owner, can_check, to_wire
 from .wire import Wire
@@ -108,9 +109,7 @@ class PendingPublish(Future[None]):
     @property
     def destination_text(self) -> str:
         """The message's destination, for error messages."""
-        if not self.exchange:
-            return f"queue {self.routing_key!r}"
-        return f"exchange {self.exchange!r} with routing key {self.routing_key!r}"
+        return _destination_text(self.exchange, self.routing_key)
 
 
 class DeclaringPublish(PendingPublish):
@@ -171,7 +170,7 @@ class ConfirmWindow:
             self._unsent.pop(publish, None)
 
     def check_encodable(self, publish: PendingPublish) -> None:
-        """Raise Misuse if the exchange or routing key can't be encoded.
+        """Raise InvalidArgument if the exchange or routing key can't be encoded.
 
         Call this before `add`, because a message that can't be sent would block the window.
         """
@@ -180,7 +179,7 @@ class ConfirmWindow:
             if key not in self._frame_prefix_cache:
                 self._build_frame_prefix(*key)
         except (AttributeError, TypeError, ValueError) as error:
-            raise Misuse(
+            raise InvalidArgument(
                 f"cannot publish to the exchange {publish.exchange!r} with the routing key "
                 f"{publish.routing_key!r}. Both must be strings of at most 255 bytes"
             ) from error
@@ -234,6 +233,11 @@ class ConfirmWindow:
         """
         self._number_unsent()
         unconfirmed = self._unconfirmed
+        for one in unconfirmed:
+            one.name_owner(self._wire)
+            # The owner needs room too, and this node may have smaller frames than the last one.
+            if len(one.header) > self._wire.payload_max:
+                one.fail(headers_too_large(len(one.header), self._wire.payload_max))
         # These need no placeholder, which the broker may refuse again and again.
         while unconfirmed and unconfirmed[0].is_done:
             unconfirmed.popleft()
@@ -270,7 +274,6 @@ class ConfirmWindow:
         for publish in self._unconfirmed:
             if isinstance(publish, DeclaringPublish):
                 self._wire.write(self._channel_number, publish.declaration)
-            publish.name_owner(self._wire)
             self.write(publish)
 
     def first_declaring_publish(self) -> list[DeclaringPublish]:
@@ -361,18 +364,7 @@ class ConfirmWindow:
                     break
                 returned = returned or publish  # the broker may have changed the properties
         if returned is not None:
-            error = Unroutable(
-                f"{method.reply_code} {method.reply_text}: the message for "
-                f"{returned.destination_text} was returned, because it matches no queue. "
-                "Declare the queue, or bind one to the exchange.",
-                reply_code=method.reply_code,
-                reply_text=method.reply_text,
-            )
-            error.exchange = method.exchange
-            error.routing_key = method.routing_key
-            error.body = body
-            error.properties = Properties.decode(header)
-            returned.return_error = error
+            returned.return_error = unroutable_error(method, header, body)
 
     def find_close_causes(self, error: ChannelClosed) -> list[PendingPublish]:
         """Return the messages that may have caused the broker to close the channel."""
@@ -390,6 +382,29 @@ class ConfirmWindow:
                     publish for publish in waiting if _validated_properties(publish) & quoted
                 ]
         return culprits or waiting
+
+
+def unroutable_error(method: spec.BasicReturn, header: bytes, body: bytes) -> Unroutable:
+    """Return the error for a message that the broker has returned."""
+    remedy = "Bind a queue to the exchange" if method.exchange else "Declare the queue first"
+    error = Unroutable(
+        f"{method.reply_code} {method.reply_text}: the message for "
+        f"{_destination_text(method.exchange, method.routing_key)} was returned, because it "
+        f"matches no queue. {remedy}, or correct the name.",
+        reply_code=method.reply_code,
+        reply_text=method.reply_text,
+    )
+    error.exchange = method.exchange
+    error.routing_key = method.routing_key
+    error.body = body
+    error.properties = Properties.decode(header)
+    return error
+
+
+def _destination_text(exchange: str, routing_key: str) -> str:
+    if not exchange:
+        return f"queue {routing_key!r}"
+    return f"exchange {exchange!r} with routing key {routing_key!r}"
 
 
 def _validated_properties(publish: PendingPublish) -> set[str | None]:

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
 from leveret.amqp import ClientConnection, Delivery, Method, spec
-from leveret.amqp.frames import encode_method
+from leveret.amqp.frames import FRAME_OVERHEAD, encode_method
 from leveret.client.capabilities import Capabilities
 from leveret.client.errors import ClientError, ConnectionLost
 
@@ -40,8 +40,8 @@ class Wire:
         """The error that has made the transport unusable, if any."""
         self.output: list[bytes] = []
         self.output_bytes = 0
-        self.payload_max = 0
-        """The maximum number of body bytes in one frame."""
+        self.payload_max = spec.FRAME_MIN_SIZE - FRAME_OVERHEAD
+        """The most bytes that one frame holds. Only a body can be split into several frames."""
         self.body_size_max = MESSAGE_SIZE_MAX
         """The largest body that the broker is known to accept, in bytes."""
         self.capabilities = Capabilities()
@@ -73,11 +73,11 @@ class Wire:
         if self.failure is None:
             self.failure = ConnectionLost(f"{reason}, so the client closed the connection")
 
-    def write(self, channel: int, method: Method) -> None:
-        """Add a method to the output."""
+    def write(self, channel: int, method: Method, payload: bytes = b"") -> None:
+        """Add a method to the output. Pass its `payload` if it has already been encoded."""
         if channel and method.CLASS_ID != spec.ChannelOpen.CLASS_ID:
             # This method can't change any protocol state, so skip the state machine.
-            self.write_frames(encode_method(channel, method.encode()))
+            self.write_frames(encode_method(channel, payload or method.encode()))
         else:
             self.write_frames(self.protocol.send_method(channel, method))
 

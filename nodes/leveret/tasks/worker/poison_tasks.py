@@ -96,10 +96,14 @@ async def publish_crash_report(channel: Channel, report: CrashReport) -> None:
     """
     while report.unstored_results:
         routing_key, header, body = pickle.loads(report.unstored_results[-1])  # noqa: S301 - our own
-        await channel.publish(body, routing_key, properties=Properties.decode(header))
+        await channel.publish(
+            body, routing_key, properties=Properties.decode(header), mandatory=False
+        )
         report.unstored_results.pop()
     if report.suspects:
-        await channel.publish(b"", REVOCATION_STREAM, properties=_describe_suspects(report))
+        await channel.publish(
+            b"", REVOCATION_STREAM, properties=_describe_suspects(report), mandatory=False
+        )
         report.suspects.clear()
     with suppress(ClientError):  # then the tasks wait for the end of the grace period
         while report.sessions:
@@ -259,7 +263,9 @@ class SuspectReporter:
 
     async def _publish_reruns(self, runs: set[str]) -> dict[str, bool]:
         properties = _crash_report_properties(runs & self._counted_runs)
-        await self._transport.channel.publish(b"", REVOCATION_STREAM, properties=properties)
+        await self._transport.channel.publish(
+            b"", REVOCATION_STREAM, properties=properties, mandatory=False
+        )
         return {}
 
     async def end_rerun(self, request: Request, *, is_stopped: bool) -> None:
@@ -283,13 +289,17 @@ class SuspectReporter:
         properties = _crash_report_properties(withdrawn=runs)
         # If this is lost, the runs count as if the worker's machine had failed.
         with trio.move_on_after(WITHDRAW_TIMEOUT_S, shield=True), suppress(ClientError):
-            await self._transport.channel.publish(b"", REVOCATION_STREAM, properties=properties)
+            await self._transport.channel.publish(
+                b"", REVOCATION_STREAM, properties=properties, mandatory=False
+            )
 
     async def report_culprit(self, request: Request) -> None:
         """Report to all workers that a task crashed its process while isolated."""
         properties = _crash_report_properties(names=[request.task], duration_s=CULPRIT_ISOLATION_S)
         try:
-            await self._transport.channel.publish(b"", REVOCATION_STREAM, properties=properties)
+            await self._transport.channel.publish(
+                b"", REVOCATION_STREAM, properties=properties, mandatory=False
+            )
         except ClientError as error:
             log.warning(
                 "task %s crashed a worker process, and the other workers could not be notified. "

@@ -98,7 +98,7 @@ async def publish_marker(channel: Channel, marker: str) -> None:
     properties = Properties(
         headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker, RESUMES_HEADER: True}
     )
-    await channel.publish(b"", REVOCATION_STREAM, properties=properties)
+    await channel.publish(b"", REVOCATION_STREAM, properties=properties, mandatory=False)
 
 
 def apply(worker: WorkerState, message: Message) -> list[trio.Event]:

@@ -576,7 +576,7 @@ async def _replace_with_delayed(channel: Channel, token: Message, pool: PermitPo
     """In a transaction, replace a rate permit with one that is due after the rate's period."""
     assert pool.period_s is not None
     properties = Properties(delivery_mode=2, headers={"x-delay": int(pool.period_s * 1000)})
-    await channel.publish(b"", token.routing_key, properties=properties)
+    await channel.publish(b"", token.routing_key, properties=properties, mandatory=False)
     await token.ack()
 
 

@@ -1,0 +1,21 @@
+"""The limits of the name and the numbers by which a broker drops a publisher's duplicates."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+PUBLISHER_ID_BYTES_MAX: Final = 128
+START_SEQUENCE_MAX: Final = (1 << 63) - 1
+"""The largest starting sequence number that a publisher may announce."""
+
+_PUBLISHER_ID_PATTERN: Final = re.compile(r"[^\s\ud800-\udfff]+")
+
+
+def is_valid_start(publisher: str, last_sequence: int) -> bool:
+    """Return whether a channel may continue the messages of `publisher` after this number."""
+    return (
+        _PUBLISHER_ID_PATTERN.fullmatch(publisher) is not None
+        and len(publisher.encode()) <= PUBLISHER_ID_BYTES_MAX
+        and 0 <= last_sequence <= START_SEQUENCE_MAX
+    )
