@@ -4,6 +4,8 @@ import subprocess
 import sys
 from textwrap import dedent
 
+import pytest
+
 APP = """
         import kombu, kombu.exceptions, leveret.tasks, pytest
         leveret.tasks.install_as_celery()
@@ -222,4 +224,21 @@ def test_a_callback_opens_a_channel_and_declares_without_running_other_callbacks
                     connection.drain_events(timeout=60)
             assert sorted(2 * [*range(20)]) == steps
             assert 20 == invoices(channel).purge()
+    """)
+
+
+@pytest.mark.slow
+def test_kombu_refuses_what_does_not_fit_into_a_frame():
+    run("""
+        large = {"context": "x" * 200_000}
+        with app.connection() as connection:
+            channel = connection.default_channel
+            channel.queue_declare("hay", auto_delete=False)
+            producer = connection.Producer()
+            with pytest.raises(Exception, match="Move large values into the body"):
+                producer.publish(1, "hay", headers=large, retry=True)
+            with pytest.raises(ValueError, match="Make them smaller"):
+                channel.queue_declare("oats", arguments=large)
+            producer.publish(large, "hay")
+            assert 1 == channel.queue_declare("hay", passive=True).message_count
     """)

@@ -230,6 +230,15 @@ class Queue(_Entity):
         return [binding(self.exchange, self.routing_key, self.binding_arguments), *self.bindings]
 
     @property
+    def may_be_unrouted(self) -> bool:
+        """Whether it is no fault if a message for the queue's exchange reaches no queue at once.
+
+        A broadcast is only for the workers that run now. RabbitMQ's delayed exchange routes later.
+        """
+        is_delayed = self.exchange is not None and self.exchange.type == "x-delayed-message"
+        return bool(self.alias) or is_delayed
+
+    @property
     def arguments(self) -> dict[str, Any]:
         """The arguments with which the queue is declared."""
         return _queue_arguments(self)
@@ -373,6 +382,11 @@ class Routes:
         by_name = {queue.alias or queue.name: queue for queue in configured}
         self.queues = Queues(by_name or {self.default.name: self.default})
         self.default = self.queues.get(self.default.name, self.default)
+        self._lenient_by_exchange = {
+            _exchange_name(queue.exchange): queue
+            for queue in self.queues.values()
+            if queue.may_be_unrouted
+        }
         self._created_names: OrderedDict[str, None] = OrderedDict()
         self._routers = [_make_router(one) for one in _as_list(conf.task_routes)]
 
@@ -567,7 +581,8 @@ class Routes:
         exchange = options.get("exchange")
         routing_key = options.get("routing_key")
         if requested_queue is None and exchange is not None:
-            return Route(getattr(exchange, "name", exchange), routing_key or "")
+            target = _exchange_name(exchange)
+            return Route(target, routing_key or "", self._lenient_by_exchange.get(target))
         queue = self.default if requested_queue is None else self.queue(requested_queue)
         assert queue.exchange is not None, "every queue has been given an exchange"
         exchange_type = queue.exchange.type
@@ -580,7 +595,10 @@ class Routes:
         if exchange_type == "direct" and not is_addressed:
             return Route("", queue.name, queue)
         target = getattr(exchange, "name", exchange) or queue.exchange.name
-        return Route(target, routing_key or queue.routing_key, queue)
+        routing_key = routing_key or queue.routing_key
+        if target != queue.exchange.name:
+            queue = self._lenient_by_exchange.get(target, queue)
+        return Route(target, routing_key, queue)
 
 
 def _exchange_name(exchange: Any) -> Any:

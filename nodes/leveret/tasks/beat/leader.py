@@ -25,6 +25,7 @@ import trio
 
 from leveret.amqp.system_queues import system_mark
 from leveret.client import ClientError, lowlevel
+from leveret.client.errors import is_permanent
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
@@ -582,6 +583,11 @@ class Beat:
         try:
             await self._send_tick(transport, entry, due)
         except ClientError as error:
+            if is_permanent(error):  # another try would only hold up all other entries
+                log.error(  # noqa: TRY400 - the traceback would add nothing
+                    "periodic task %s has failed, because it can't be sent: %s", entry.name, error
+                )
+                return True
             log.warning(
                 "periodic task %s could not be sent yet; trying again. Reason: %s",
                 entry.name,

@@ -41,6 +41,11 @@ class OutgoingMessage(NamedTuple):
         return OutgoingMessage, self[:-1]  # a context can't be pickled
 
 
+def is_call(outgoing: OutgoingMessage) -> bool:
+    """Return whether a message calls a task."""
+    return "task" in (outgoing.properties.headers or {})
+
+
 class ReservedNumbers(NamedTuple):
     """The sequence numbers of a publisher that only one batch uses, from `first` up to `stop`."""
 
@@ -58,7 +63,7 @@ class ReservedNumbers(NamedTuple):
 class OutgoingBatch:
     """The messages that one task call publishes, and the queues to declare only for that call."""
 
-    __slots__ = ("is_announced", "messages", "numbers", "queues")
+    __slots__ = ("is_announced", "messages", "numbers", "queues", "unsendable")
 
     def __init__(self, messages: Iterable[OutgoingMessage] = ()) -> None:
         self.queues: list[Queue] = []
@@ -67,6 +72,8 @@ class OutgoingBatch:
         """Whether `after_task_publish` is left to an outbox."""
         self.numbers: ReservedNumbers | None = None
         """By these, the broker drops the messages if anybody sends this batch again."""
+        self.unsendable: OutgoingMessage | None = None
+        """The message whose permanent error has ended the last attempt to send the batch."""
 
     def extend(self, other: OutgoingBatch) -> None:
         """Add the queues and messages of another batch."""

@@ -9,9 +9,19 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from leveret.client import ClientError, PreconditionFailed, PublishRefused, TimedOut, Unroutable
+from leveret.client import (
+    ClientError,
+    NotFound,
+    PreconditionFailed,
+    PublishRefused,
+    TimedOut,
+    Unroutable,
+)
+from leveret.client.errors import is_permanent
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.routing import KNOWN_QUEUES_MAX
+
+from .batch import is_call
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -36,6 +46,10 @@ class QueueDisappears(PublishRefused):
     """A publish failed because its queue doesn't exist, even after the queue was declared again."""
 
 
+class UnsendableCall(OperationalError):
+    """The broker will never accept a call, because of its size or its route."""
+
+
 class PublishPlanner:
     """Plans the declarations and publish attempts for one connection.
 
@@ -47,7 +61,7 @@ class PublishPlanner:
 
     def forget_declaration(self, queue: Queue) -> None:
         """Forget that a queue was declared, so that its next use declares it again."""
-        self._declared.discard(("queue", queue.name))
+        self._declared -= {("queue", queue.name), _declaration_key(queue)}
 
     def is_declared(self, batch: OutgoingBatch) -> bool:
         """Return whether all queues and exchanges that a batch needs are already declared."""
@@ -111,7 +125,8 @@ class PublishPlanner:
         """
         refused: list[OutgoingMessage] = []
         refusal: PublishRefused | None = None
-        for _ in range(PUBLISH_ATTEMPTS_MAX):
+        batch.unsendable = None
+        for attempt in range(1, PUBLISH_ATTEMPTS_MAX + 1):
             if not self.is_declared(batch):
                 await declare(batch)
             errors = await (publish_numbered or publish)(batch)
@@ -120,13 +135,17 @@ class PublishPlanner:
             for outgoing, error in zip(batch.messages, errors, strict=True):
                 if error is None:
                     continue
-                if isinstance(error, Unroutable) and outgoing.queue is not None:
+                is_lost = isinstance(error, Unroutable | NotFound) and is_permanent(error)
+                # A queue that is declared again always gets what is addressed to it by name.
+                may_help = attempt < PUBLISH_ATTEMPTS_MAX or not outgoing.exchange
+                if is_lost and may_help and outgoing.queue is not None:
                     self.forget_declaration(outgoing.queue)
                     returned.append(outgoing)
                 elif isinstance(error, PublishRefused):
                     refusal = refusal or error
                     refused.append(outgoing)
                 else:
+                    batch.unsendable = outgoing if is_permanent(error) else None
                     raise error
             batch.messages = returned
             if not returned:
@@ -142,8 +161,10 @@ class PublishPlanner:
 
 
 def is_mandatory(outgoing: OutgoingMessage) -> bool:
-    """Whether the broker must return the message if its queue is missing."""
-    return outgoing.queue is not None and not outgoing.exchange
+    """Whether the broker must return the message if it reaches no queue."""
+    if outgoing.queue is None:
+        return is_call(outgoing)  # nobody may be waiting for a result or a marker
+    return not (outgoing.exchange and outgoing.queue.may_be_unrouted)
 
 
 def publish_error(error: ClientError | TimeoutError, timeout_s: float) -> OperationalError:
@@ -153,7 +174,8 @@ def publish_error(error: ClientError | TimeoutError, timeout_s: float) -> Operat
     reason = str(error)
     if isinstance(error, TimeoutError | TimedOut):
         reason = f"no answer within {timeout_s:g} s (task_publish_timeout)"
-    return OperationalError(f"the broker did not accept the task: {reason}")
+    kind = UnsendableCall if is_permanent(error) else OperationalError
+    return kind(f"the broker did not accept the task: {reason}")
 
 
 async def declare_queue(channel: OperationChannel, queue: Queue) -> DeclaredQueue:

@@ -6,17 +6,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from leveret.tasks import states
-from leveret.tasks.endpoint.batch import OutgoingMessage
+from leveret.tasks.endpoint.batch import OutgoingMessage, is_call
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.stored_errors import with_brief_args, with_smaller_state
 
 BRIEF_TRACEBACK_LENGTH: Final = 4096
 LAST_TEXT_LENGTH: Final = 100
-
-
-def is_call(outgoing: OutgoingMessage) -> bool:
-    """Return whether a message calls a task."""
-    return "task" in (outgoing.properties.headers or {})
 
 
 def cut_results(messages: list[OutgoingMessage]) -> list[OutgoingMessage] | None:

@@ -16,9 +16,9 @@ from leveret.client import (
     ClientError,
     MessageTooLarge,
     OwnershipLost,
-    PreconditionFailed,
     PublishRefused,
 )
+from leveret.client.errors import is_permanent
 from leveret.client.tracing import extracted
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.ids import new_id
@@ -39,7 +39,7 @@ from leveret.tasks.canvas import (
     group,
     leaf_tasks,
 )
-from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage, refresh_delays
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage, is_call, refresh_delays
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.result_cache import decoded_result, describe_run, state_message
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
@@ -63,7 +63,7 @@ from leveret.tasks.workflows.progress import step_reports
 
 from . import follow_ups
 from .attempt import revoked_result, task_label
-from .brief_results import cut_results, is_call
+from .brief_results import cut_results
 from .delays import limit_blocking_delay
 from .duplicates import DELIVERY_HEADER, RETRIED_ATTEMPT_HEADER, attempt_number
 from .events import REASON_EXPIRED
@@ -437,7 +437,7 @@ class TaskFinalizer:
     ) -> None:
         """Send a batch, and retry only the refused messages, with backoff.
 
-        has_failed: a call that is too large can't fail the task any more, so it fails itself.
+        has_failed: a call that is unsendable can't fail the task any more, so it fails itself.
 
         Raises:
             ClientError: publishing failed for another reason.
@@ -449,17 +449,6 @@ class TaskFinalizer:
             unsent = batch.messages  # an error leaves only one chunk in the batch
             try:
                 await self._transport.send(batch, owner=self._ownership.claim_for(request))
-            except MessageTooLarge as error:
-                largest = max(unsent, key=lambda outgoing: len(outgoing.body))
-                if has_failed and is_call(largest):
-                    batch.messages = [outgoing for outgoing in unsent if outgoing is not largest]
-                    await self._fail_unsent_errback(batch, request, largest, error)
-                elif briefer := cut_results(unsent):
-                    batch.messages = briefer
-                else:
-                    raise
-                _mark_as_resent(batch)
-                continue
             except PublishRefused as error:
                 destination = ", ".join(sorted({one.routing_key for one in batch.messages}))
                 log.warning(
@@ -468,6 +457,17 @@ class TaskFinalizer:
                     destination,
                     error,
                 )
+            except ClientError as error:
+                culprit = batch.unsendable
+                if has_failed and culprit is not None and is_call(culprit):
+                    batch.messages = [outgoing for outgoing in unsent if outgoing is not culprit]
+                    await self._fail_unsent_errback(batch, request, culprit, error)
+                elif isinstance(error, MessageTooLarge) and (briefer := cut_results(unsent)):
+                    batch.messages = briefer
+                else:
+                    raise
+                _mark_as_resent(batch)
+                continue
             else:
                 return
             if context is not None:
@@ -760,7 +760,7 @@ def _may_pass(error: Exception, result: TaskResult) -> bool:
     if isinstance(error, AccessRefused):
         return result.is_failure  # otherwise nobody might learn of the failure
     is_transient = isinstance(error, ClientError | RequeueMessage)
-    return is_transient and not isinstance(error, PreconditionFailed)
+    return is_transient and not is_permanent(error)
 
 
 def _log_lost_follow_ups(request: Request, error: Exception) -> None:

@@ -15,7 +15,8 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Any, Final, cast
 
-from leveret.client import AccessRefused, ClientError, MessageTooLarge, PreconditionFailed
+from leveret.client import AccessRefused, ClientError
+from leveret.client.errors import is_permanent
 from leveret.client.tracing import continued
 from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.histories import records
@@ -46,8 +47,10 @@ StepAction = Callable[[Step], Awaitable[None]]
 RUNNING_ACTIONS_MAX: Final = 100
 """The maximum number of step functions and history writes that one run has in progress. Further
 steps wait."""
-_PERMANENT_ERRORS: Final = (AccessRefused, MessageTooLarge, PreconditionFailed)
-"""The errors that retrying wouldn't fix."""
+
+
+def _is_refused_for_good(error: Exception) -> bool:
+    return isinstance(error, AccessRefused) or is_permanent(error)
 
 
 class StepExecutor:
@@ -479,7 +482,7 @@ class StepExecutor:
             with self._span(step):
                 await send(step)
         except Exception as error:
-            if isinstance(error, ClientError) and not isinstance(error, _PERMANENT_ERRORS):
+            if isinstance(error, ClientError) and not _is_refused_for_good(error):
                 raise
             await self._record_unsendable(step, error)
             return False
@@ -487,7 +490,8 @@ class StepExecutor:
 
     async def _record_unsendable(self, step: Step, error: Exception) -> None:
         is_bad_input = type(error) is ValidationError  # as if the step had checked its arguments
-        if isinstance(error, UNSTORABLE_ERRORS + _PERMANENT_ERRORS) and not is_bad_input:
+        is_unsendable = isinstance(error, UNSTORABLE_ERRORS) or _is_refused_for_good(error)
+        if is_unsendable and not is_bad_input:
             error = UnusableValue(f"it can't be sent: {printable(error)!r}")
         await self._record_failure(step, error)
 

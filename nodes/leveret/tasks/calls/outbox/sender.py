@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
+from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import states
 from leveret.tasks.calls.message_groups import GROUP_HEADER
@@ -22,6 +23,7 @@ from leveret.tasks.endpoint.batch import (
     ReservedNumbers,
     refresh_delays,
 )
+from leveret.tasks.endpoint.publish_planner import UnsendableCall
 from leveret.tasks.endpoint.revocations import release
 from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
 from leveret.tasks.execution.runner import exception_to_dict
@@ -38,7 +40,7 @@ from .rows import (
     finish_call,
     own_drafts,
 )
-from .stored_messages import decode_batch, with_reply_to
+from .stored_messages import decode_batch, encode_batch, with_reply_to
 from .table import Columns, OutboxTable, Row
 
 if TYPE_CHECKING:
@@ -207,15 +209,18 @@ class OutboxSender:
         """Return what `step` returns, or else the columns of a row that can never be sent."""
         try:
             return step()
-        except (OperationalError, RuntimeError):  # Python may refuse new threads while it exits
-            raise
-        except Exception as error:  # noqa: BLE001 - it is logged and stored
+        except Exception as error:
+            text = row.text
+            if isinstance(error, UnsendableCall):
+                text = _with_new_numbers(_parse(row)) or text
+            elif isinstance(error, OperationalError | RuntimeError):
+                raise  # Python may refuse new threads while it exits
             log.exception(
                 "could not send a task from the outbox; the task stays in the outbox, and the "
                 "error is stored with it. Database: %s",
                 self.database,
             )
-            return {"call": row.text, "error": repr(printable(error))[:ERROR_LENGTH_MAX]}
+            return {"call": text, "error": repr(printable(error))[:ERROR_LENGTH_MAX]}
 
 
 def _parse(row: Row) -> _Stored:
@@ -223,6 +228,15 @@ def _parse(row: Row) -> _Stored:
         return dict(json.loads(row.text))
     except (TypeError, ValueError):  # `finish_call` fails too, and that error is stored
         return {}
+
+
+def _with_new_numbers(stored: _Stored) -> str | None:
+    """Return a row that is no duplicate, even if it is sent after later rows of its publisher."""
+    if MESSAGES_KEY not in stored:
+        return None
+    batch, key = decode_batch(stored[MESSAGES_KEY])
+    batch.numbers = ReservedNumbers(f"outbox/{new_id()}", first=1, stop=1 + CHUNK_MESSAGES_MAX)
+    return json.dumps(stored | {MESSAGES_KEY: encode_batch(batch, key)})
 
 
 def _may_pass(row: Row) -> bool:

@@ -21,6 +21,7 @@ from leveret.tasks.endpoint.urls import add_url_parameters, is_amqp_url, split_u
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 
 from .confirms import defer_deliveries_during_publishes
+from .frames import refuse_large_frames
 from .legacy import DURABLE_OPTION
 
 _HOSTS_OPTION: Final = "leveret_hosts"
@@ -30,6 +31,7 @@ _SIGNATURE: Final = inspect.signature(kombu.Connection.__init__)
 
 def connection_to(urls: list[str], options: Mapping[str, Any]) -> Any:
     """Return a kombu connection for an app's URLs."""
+    refuse_large_frames()
     # Nothing would send the heartbeats that the app's settings ask for.
     return kombu.Connection(**_translate({**options, "hostname": urls}, dropped="heartbeat"))
 
@@ -143,6 +145,7 @@ def use_leveret_defaults() -> None:
     registry.enable("msgpack")
     _report_unreachable_brokers()
     defer_deliveries_during_publishes()
+    refuse_large_frames()
 
 
 def _report_unreachable_brokers() -> None:
