@@ -28,7 +28,8 @@ def next_uid(node: Lab) -> int:
 
 
 def replies(node: Lab) -> list[tuple[object, ...]]:
-    return [payload[1] for _, payload in node.links.sent]  # type: ignore[index]
+    bodies = [payload[1] for _, payload in node.links.sent]  # type: ignore[index]
+    return [body for body in bodies if isinstance(body, tuple)]  # Others aren't from queues.
 
 
 async def test_peer_request_for_an_unknown_queue_waits_for_its_declaration() -> None:

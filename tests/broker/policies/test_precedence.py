@@ -15,12 +15,11 @@ import trio
 
 from leveret.broker.policies.merge import apply_policies
 from leveret.broker.settings.table import NO_EFFECT, POLICY_KEYS, SETTINGS
+from leveret.catalog.commands import SetPolicyV2
 from leveret.catalog.machine import CatalogMachine
-from leveret.catalog.model import NodeVersion
 from leveret.client import ClientError, connect
-from leveret.node.members import upgrades
 from tests.support import rabbitmq
-from tests.support.broker.policy_api import problems, put
+from tests.support.broker.policy_api import problems, put, save_policies_as
 from tests.support.http_api import managed
 from tests.support.management import survey
 
@@ -233,7 +232,7 @@ async def test_an_old_policy_overrides_no_argument_until_it_is_saved_again(
 
     experiment, if_true, if_false, arguments = EXPERIMENTS[key]
     arguments = arguments | {"x-queue-type": kind, f"x-{key}": argument}
-    monkeypatch.setattr(upgrades, "node_version_of", lambda own: NodeVersion(own.node, "old", 9))
+    save_policies_as(monkeypatch, SetPolicyV2)
     async with managed() as here:
         for queue in "q1", "q2":
             await put(here.api, f"queues/%2F/{queue}", durable=True, arguments=arguments)

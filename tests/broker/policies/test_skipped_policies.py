@@ -5,9 +5,8 @@ import json
 import pytest
 
 from leveret.broker.patterns import Pattern
-from leveret.catalog.model import NodeVersion
-from leveret.node.members import upgrades
-from tests.support.broker.policy_api import problems, put
+from leveret.catalog.commands import SetPolicy
+from tests.support.broker.policy_api import problems, put, save_policies_as
 from tests.support.http_api import managed
 from tests.support.management.requests import ctl
 
@@ -72,7 +71,7 @@ async def test_an_old_policys_system_max_length_applies_once_it_is_saved_again(m
         listed = [one["kind"] for one in (await problems(here.api)).values()]
         return listed, (await here.api.get("/api/queues/%2F/s"))["effective_policy_definition"]
 
-    monkeypatch.setattr(upgrades, "node_version_of", lambda one: NodeVersion(one.node, "old", 8))
+    save_policies_as(monkeypatch, SetPolicy)
     async with managed() as here:
         arguments = {"x-leveret-system": "results", "x-queue-type": "stream"}
         await put(here.api, "queues/%2F/s", durable=True, arguments=arguments)
@@ -109,14 +108,11 @@ async def test_a_stored_policy_keeps_its_effect_until_it_is_saved_again(monkeypa
     }
     (file := tmp_path / "definitions.json").write_text(json.dumps(definitions))
     as_before = ["dlx"], dict.fromkeys(policies, "policy_outdated")
-    monkeypatch.setattr(upgrades, "node_version_of", lambda one: NodeVersion(one.node, "old", 8))
+    save_policies_as(monkeypatch, SetPolicy)
     async with managed(**{"node.definitions": str(file)}) as here:
-        await ctl(here, "set_global_parameter", name="hold_format", value=True)
         monkeypatch.undo()
-        await save("ttl")
         assert as_before == await state()
 
-        await ctl(here, "clear_global_parameter", name="hold_format")
         await here.cluster.kill(1)
         await here.cluster.restart(1)
         assert (await here.api.call("POST", "/api/definitions", definitions)).status < 300

@@ -39,7 +39,8 @@ class Reader:
 
     def hears(self) -> Iterator[tuple[object, ...]]:
         """Yield what came since the last time, and hold what was delivered."""
-        sent = [payload[1] for _, payload in self.node.links.sent]  # type: ignore[index]
+        bodies = [payload[1] for _, payload in self.node.links.sent]  # type: ignore[index]
+        sent = [body for body in bodies if isinstance(body, tuple)]  # Others aren't from queues.
         news = sent[self._read :]
         self._read = len(sent)
         for body in news:

@@ -22,7 +22,6 @@ from leveret.catalog import Catalog
 from leveret.catalog.commands import AppendAudit
 from leveret.catalog.model import Queue
 from leveret.storage import Disk, SyncFailed
-from leveret.transport import Format
 
 log = logging.getLogger("leveret.audit")
 
@@ -116,13 +115,8 @@ class AuditTrail:
                 self._pending[one.section].append(one)
 
     def flush_when_supported(self) -> None:
-        """Submit the entries that wait, as soon as all nodes can store them."""
-        self._catalog.on_upgrade(self._flush)
+        """Submit the entries that `open` has loaded."""
         self._flush()
-
-    @property
-    def _can_store(self) -> bool:
-        return self._disk is not None and self._catalog.model.format >= Format.AUDIT
 
     def new_entry(
         self,
@@ -177,7 +171,7 @@ class AuditTrail:
         recording = Recording(section, entry)
         entry.action += UNKNOWN_OUTCOME
         ahead: tuple[bytes, ...] = ()
-        if writes_ahead and self._can_store:
+        if writes_ahead and self._disk is not None:
             ahead = (msgspec.msgpack.encode(entry),)
             self._submit(AppendAudit("unfinished", ahead, AUDIT_SECTION_ENTRIES_MAX))
         try:
@@ -220,7 +214,7 @@ class AuditTrail:
 
     def _flush(self, *, is_urgent: bool = False) -> None:
         """Submit the entries that wait. They wait while earlier ones are on their way."""
-        if not self._can_store or (self._in_flight and not is_urgent):
+        if self._in_flight and not is_urgent:
             return
         for section, pending in self._pending.items():
             if size := min(len(pending), ENTRIES_PER_COMMAND_MAX):
