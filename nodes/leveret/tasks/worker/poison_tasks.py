@@ -1,7 +1,7 @@
 """Isolates tasks that may have crashed a worker, so that they don't crash the next one.
 
 Workers tell each other about suspected tasks by publishing reports. The reports go to the stream
-that also announces revocations, and older workers ignore them. A worker reports four events:
+that also announces revocations. A worker reports four events:
 
 - A worker process died. The process that replaces it reports which calls were running.
 - A redelivered task starts. This counts the run even if the whole container is killed, so that no
@@ -73,7 +73,7 @@ def _crash_report_properties(
         "until": time.time() + duration_s,
         "withdrawn": sorted(withdrawn),
     }
-    # The empty stamps make older workers revoke nothing.
+    # The empty stamps tell the stream's other readers that it revokes nothing.
     return Properties(
         headers={STAMPS_HEADER: "{}", SUSPECTS_HEADER: json.dumps(payload)}, delivery_mode=2
     )

@@ -28,8 +28,6 @@ log = logging.getLogger("leveret.tasks.worker")
 MARKER_HEADER: Final = "mark"
 """The header of a marker message that a worker publishes to the stream. When the marker comes back,
 the worker has read all earlier announcements."""
-RESUMES_HEADER: Final = "resumes"
-"""Older workers lack this header in the marker that they publish when they start."""
 RECENT_COUNT: Final = 1_000
 """A starting worker reads this many announcements of stored revocations, for `inspect revoked`."""
 PREFETCH: Final = 10_000
@@ -62,8 +60,7 @@ async def follow(worker: WorkerState, mailbox: WorkerMailbox, channel: Channel) 
             elif found in worker.awaited_markers:
                 worker.awaited_markers[found].set()
             elif MARKER_HEADER in message.headers:
-                if is_live and RESUMES_HEADER not in message.headers:
-                    worker.on_older_worker()
+                pass  # another worker's
             elif _is_stored(message) or (message.offset or 0) >= read_until:
                 mailbox.send(read := RevocationRead(message))
                 if read.unstored_ends or not read.is_applied.is_set():
@@ -95,9 +92,7 @@ async def _read_unstored(mailbox: WorkerMailbox, channel: Channel, marker: str) 
 
 async def publish_marker(channel: Channel, marker: str) -> None:
     """Append a marker to the stream. Its empty stamps revoke nothing."""
-    properties = Properties(
-        headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker, RESUMES_HEADER: True}
-    )
+    properties = Properties(headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker})
     await channel.publish(b"", REVOCATION_STREAM, properties=properties, mandatory=False)
 
 

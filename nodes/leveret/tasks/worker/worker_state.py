@@ -75,8 +75,6 @@ class WorkerState:
             task_events_enabled=events,
         )
         self.started_at = time.monotonic()
-        self.on_older_worker: Callable[[], None] = lambda: None
-        """Called when a worker starts that can't resume its deliveries."""
         self.revocations_loaded = trio.Event()
         """Set once the revocations from before the worker's start have been read."""
         self.awaited_markers: dict[str, trio.Event] = {}
