@@ -224,6 +224,8 @@ class Request:
     fencing_token: int | None = None
     """For a task with `ordered_by`: a number that is higher for each later run of its key."""
     _hides_arguments: bool = field(default=False, repr=False)
+    _sent_timelimit: tuple[float | None, float | None] | None = field(default=None, repr=False)
+    """The message's limits, if the worker has added its own to `timelimit`. A retry has these."""
     _snoozes: int = 0
     """How often the call has snoozed. The attribute `retries` leaves these out. The header includes
     them, because all workers tell a call's attempts apart by it."""
@@ -265,6 +267,7 @@ class Request:
         """The attributes and the custom headers, for handlers of `task_received`."""
         private = "_receipt", "_resumable_id", "_hides_arguments", "_batch_calls", "_batch_outcome"
         attributes = {name: value for name, value in vars(self).items() if name not in private}
+        attributes.pop("_sent_timelimit", None)
         attributes.setdefault("snoozes", attributes.pop("_snoozes"))
         return {**attributes, **self.headers}
 
@@ -308,6 +311,11 @@ class Request:
             self.earlier_retries = self.earlier_retries or []
             self.earlier_retries.append(previous)
 
+    def _add_time_limits(self, hard: float | None, soft: float | None) -> None:
+        """Let `timelimit` show the limits that the worker enforces."""
+        sent = self._sent_timelimit = self._sent_timelimit or self.timelimit
+        self.timelimit = hard or sent[0], soft or sent[1]
+
     def _hide_arguments(self) -> None:
         """Replace the texts that headers, events and logs show for the arguments."""
         self.argsrepr = "(...)"
@@ -350,7 +358,7 @@ class Request:
 
     def as_execution_options(self) -> dict[str, Any]:
         """Return the `apply_async` options that would repeat this call."""
-        hard, soft = self.timelimit
+        hard, soft = self._sent_timelimit or self.timelimit
         return {
             "task_id": self.id,
             "root_id": self.root_id,

@@ -508,7 +508,8 @@ class RunnableTask(Generic[P, R, T]):
         if request._hides_arguments:
             retry_request._hide_arguments()
         _snapshot_arguments(retry_request)
-        hard, soft = retry_request.timelimit
+        hard, soft = request._sent_timelimit or request.timelimit
+        retry_request._sent_timelimit = None
         retry_request.timelimit = (
             options.get("time_limit", hard),
             options.get("soft_time_limit", soft),

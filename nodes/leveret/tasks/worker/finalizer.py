@@ -721,7 +721,7 @@ class TaskFinalizer:
                 "kwargs": request.kwargs,
                 "worker": request.hostname,
                 "retries": request.retries,
-                "queue": request.delivery_info.get("routing_key"),
+                "queue": request.delivery_info.get("queue"),
             }
             if self._app.conf.task_hide_arguments:
                 # A task of Django's is found by its first argument, which is also its public name.

@@ -71,6 +71,8 @@ class SlotRunner:
             is_interrupted=self._worker.pools.interrupts_functions,
         )
         limits, in_child = start.choose_pool()
+        if limits != request.timelimit:
+            request._add_time_limits(*limits)
         reports_start = not start.is_reported and (
             self._worker.events.task_events_enabled
             or resolve_option(task, "track_started", self._worker.app.conf)
