@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from uuid import uuid4
 
 import pytest
 import trio
@@ -190,7 +191,7 @@ def test_a_poll_reads_as_much_after_many_states_as_after_a_few(monkeypatch):
         another_process(running.url) as two,
     ):
         for total in 10, 100:
-            result = two.AsyncResult(f"export-{total}")
+            result = two.AsyncResult(uuid4())
             for done in range(1, total + 1):
                 one.keep_result(result.id, done, "PROGRESS")
             read.clear()

@@ -1,7 +1,7 @@
 """Decides which of a call's records is its state. Every reader of results uses this rule.
 
 A call ends with its first final record. Only a new run under the same ID replaces that end: an
-operator's retry of a failure, or a call from Celery that reuses the ID.
+operator's retry of a failure, or a later call that reuses the ID.
 """
 
 from __future__ import annotations
@@ -10,7 +10,13 @@ from collections.abc import Mapping
 from typing import Generic, NamedTuple, Self, TypeVar
 
 from . import states
-from .results import FINISHED_ATTEMPT_HEADER, REUSABLE_HEADER, STATE_HEADER, TaskMeta
+from .results import (
+    CALL_NUMBER_HEADER,
+    FINISHED_ATTEMPT_HEADER,
+    REUSABLE_HEADER,
+    STATE_HEADER,
+    TaskMeta,
+)
 from .stored import EXPIRY_HEADER
 
 R = TypeVar("R")
@@ -25,22 +31,26 @@ class Report(NamedTuple):
     """The number of the attempt that the record ends, if it ends one."""
     is_reusable: bool = False
     """Whether the record follows Celery's rule, under which an ID is free until it succeeds."""
+    call_number: int = 0
+    """See `CALL_NUMBER_HEADER`. A record without one belongs to the latest call."""
 
     @classmethod
     def from_headers(cls, headers: Mapping[str, object]) -> Self:
         """Return the report in a record's headers."""
         state = headers.get(STATE_HEADER)
         attempt = headers.get(FINISHED_ATTEMPT_HEADER)
+        number = headers.get(CALL_NUMBER_HEADER)
         return cls(
             state if isinstance(state, str) else "",
             attempt if isinstance(attempt, int) else -1,
             REUSABLE_HEADER in headers or EXPIRY_HEADER in headers,
+            number if isinstance(number, int) else 0,
         )
 
     @classmethod
     def from_meta(cls, meta: TaskMeta) -> Self:
         """Return the report of a decoded record."""
-        return cls(meta.status, meta.attempt, meta.is_reusable)
+        return cls(meta.status, meta.attempt, meta.is_reusable, meta.call_number)
 
     @property
     def is_final(self) -> bool:
@@ -49,7 +59,7 @@ class Report(NamedTuple):
 
     @property
     def is_permanent(self) -> bool:
-        """Whether the state is an end that not even a new run replaces."""
+        """Whether the state is an end that only a later call replaces."""
         return self.state == states.SUCCESS or (
             self.state == states.REVOKED and not self.is_reusable
         )
@@ -58,9 +68,25 @@ class Report(NamedTuple):
     def may_hide_end(self) -> bool:
         """Whether a reader that has skipped to this record must look for an earlier end.
 
-        Leveret's workers stop reporting progress once a call has ended, but Celery's don't.
+        Leveret's workers stop reporting progress once a call has ended, but Celery's don't. And an
+        earlier call with the same ID may still be running.
         """
-        return self.is_final or self.is_reusable
+        return self.is_final or self.is_reusable or bool(self.call_number)
+
+    def begins_call(self, old: Report) -> bool:
+        """Return whether this record is of a later call than `old`.
+
+        A state without a number may be the same call's, such as its cancel. Only the caller knows,
+        and then stores PENDING.
+        """
+        is_comparable = bool(old.call_number) or self.state == states.PENDING
+        return is_comparable and self.call_number > old.call_number
+
+    def after(self, old: Report | None) -> Self:
+        """Return the call's state once this record has replaced `old`."""
+        if old is None or self.call_number or not old.call_number:
+            return self
+        return self._replace(call_number=old.call_number)
 
     def replaces(self, old: Report | None) -> bool:
         """Return whether this record becomes the call's state, if that was `old` before.
@@ -71,8 +97,10 @@ class Report(NamedTuple):
             >>> Report("SUCCESS", 1).replaces(Report("FAILURE", 0))
             True
         """
-        if old is None:
+        if old is None or self.begins_call(old):
             return True
+        if 0 < self.call_number < old.call_number:
+            return False
         is_between_attempts = self.state in {states.RETRY, states.SNOOZED}
         if old.is_permanent or (is_between_attempts and 0 <= self.attempt < old.attempt):
             return False
@@ -106,8 +134,10 @@ class ResultReader(Generic[R]):
         """Read the next record, and return whether it is now the call's state."""
         if not report.replaces(self.current):
             return False
-        if self.current is not None and (self.current.is_final or not self._keeps_history):
+        if self.current is not None and report.begins_call(self.current):
+            self.records.clear()
+        elif self.current is not None and (self.current.is_final or not self._keeps_history):
             self.records.pop()
         self.records.append(record)
-        self.current = report
+        self.current = report.after(self.current)
         return True

@@ -66,6 +66,10 @@ class TaskMeta:
     """See `REUSABLE_HEADER`."""
     call_number: int = field(default=0, compare=False, kw_only=True, repr=False)
     """See `CALL_NUMBER_HEADER`. 0 if it is unknown."""
+    is_unreadable: bool = field(default=False, compare=False, kw_only=True, repr=False)
+    """Whether `result` is the error that decoding the real state has raised."""
+    is_in_doubt: bool = field(default=False, compare=False, kw_only=True, repr=False)
+    """Whether it is a row that a disconnected worker has written, so a cancel may have won."""
 
     @property
     def is_ready(self) -> bool:

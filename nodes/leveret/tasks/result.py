@@ -114,7 +114,10 @@ class AsyncResult(ResultBase, Generic[T]):
 
     @property
     def _meta(self) -> TaskMeta:
-        return finishing_task_meta(self.id) or self.app.look_up(self.id, is_poll=True)
+        meta = finishing_task_meta(self.id) or self.app.look_up(self.id, is_poll=True)
+        if meta.is_unreadable:
+            raise meta.result
+        return meta
 
     def _get_task_meta(self) -> dict[str, Any]:
         """Return the task's state and result as a dictionary.
@@ -326,6 +329,8 @@ class AsyncResult(ResultBase, Generic[T]):
             )
 
     def _decode(self, meta: TaskMeta) -> object:
+        if meta.is_unreadable:
+            raise meta.result
         if meta.status != states.SUCCESS:
             return untag(decoded_result(meta))[0]
         if self._task is not None:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from leveret.task_protocol.ids import id_text
+from leveret.task_protocol.results import SAVED
 from leveret.tasks import states
 from leveret.tasks.calls.planner import ACCUMULATE_TASK
 from leveret.tasks.canvas import leaf_tasks
-from leveret.tasks.endpoint.result_cache import SAVED
 from leveret.tasks.exceptions import ChordError, TaskRevokedError, TimeoutError  # noqa: A004
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol import serialization

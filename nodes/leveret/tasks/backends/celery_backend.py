@@ -37,6 +37,7 @@ from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
 from leveret.task_protocol.result_reader import ResultReader
 from leveret.task_protocol.results import (
     REUSABLE_HEADER,
+    SAVED,
     TIMESTAMP_HEADER,
     state_properties,
 )
@@ -56,7 +57,7 @@ from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.endpoint.deadlines import BrokerTimeout, Deadline
 from leveret.tasks.endpoint.operations import Operation, OperationChannel
 from leveret.tasks.endpoint.publish_planner import declare_once, declare_stream
-from leveret.tasks.endpoint.result_cache import SAVED, describe_run
+from leveret.tasks.endpoint.result_cache import describe_run
 from leveret.tasks.endpoint.result_queue import stream_queue
 from leveret.tasks.endpoint.result_store import (
     StoredMessages,
@@ -387,7 +388,7 @@ class LeveretBackend(KeyValueStoreBackend):
                     elif (id_ := message.properties.correlation_id or "") in wanted:
                         report = complete_report(message, self._loads)
                         if report.replaces(reports.get(id_)):
-                            reports[id_] = report
+                            reports[id_] = report.after(reports.get(id_))
                             yield self._meta_of(message)
             if not deadline.wait_s:
                 raise self.TimeoutError("The operation timed out.")

@@ -16,9 +16,8 @@ from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError
 
 from leveret.client.type_tags import TYPES_HEADER
-from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.results import SAVED, TaskMeta
 from leveret.tasks import states
-from leveret.tasks.endpoint.result_cache import SAVED
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.tagging import needs_no_tags
 
@@ -29,7 +28,10 @@ log = logging.getLogger("leveret.tasks")
 
 RESULTS_APP: Final = "django_celery_results"
 DOUBT_KEY: Final = "in_doubt_until"
-"""In a row's `meta`: until when readers ask the broker instead, since a cancel may have won."""
+"""In a row's `meta`: a cancel may have won. Until this time, only the broker's state counts. Later,
+the row does too, unless the broker has an end."""
+CALL_NUMBER_KEY: Final = "call_number"
+"""In a row's `meta`: see `CALL_NUMBER_HEADER`."""
 
 
 def are_installed() -> bool:
@@ -120,6 +122,8 @@ def load_final_state(conf: Configuration, task_id: str) -> TaskMeta | None:
     children = details.get("children") or []
     result = _decode_column(conf, row, row.result, details.get(TYPES_HEADER))
     meta = TaskMeta(task_id, row.status, result, row.traceback, children, row.date_done)
+    meta.is_in_doubt = DOUBT_KEY in details
+    meta.call_number = details.get(CALL_NUMBER_KEY, 0)
     if row.task_name:
         meta.extended = {"name": row.task_name, "worker": row.worker}
         for name, text in (("args", row.task_args), ("kwargs", row.task_kwargs)):

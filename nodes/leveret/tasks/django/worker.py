@@ -15,9 +15,11 @@ from django.core.cache import close_caches
 from django.core.checks import run_checks
 from django.db import close_old_connections, connections
 from django.db.models.functions import Now
+from django.utils import timezone
 
+from leveret.task_protocol.lifetimes import ABANDONED_S
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
 from leveret.tasks import signals, states
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.shared_loop import running_loop
@@ -112,9 +114,14 @@ class _ResultTableWriter:
     def _delete_expired(self) -> None:
         if not self._app.conf.result_expires:
             return  # None and 0 mean that results never expire
-        for model in ("TaskResult", "GroupResult"):
-            manager = apps.get_model(RESULTS_APP, model).objects
-            manager.delete_expired(timedelta(seconds=self._app.conf.result_expires))
+        now = timezone.now()
+        expires = timedelta(seconds=self._app.conf.result_expires)
+        abandoned = now - expires - timedelta(seconds=ABANDONED_S)
+        tasks = apps.get_model(RESULTS_APP, "TaskResult").objects
+        tasks.filter(status__in=states.READY_STATES, date_done__lt=now - expires).delete()
+        apps.get_model(RESULTS_APP, "GroupResult").objects.filter(date_done__lt=abandoned).delete()
+        if count := tasks.filter(date_done__lt=abandoned).delete()[0]:
+            log.warning("deleted the old rows of calls that never reported an end. Rows: %d", count)
 
     def _on_started(self, sender: Task[..., Any, Any], **_: object) -> None:
         if resolve_option(sender, "track_started", self._app.conf):
@@ -170,7 +177,9 @@ class _ResultTableWriter:
             return
         serializer = conf.result_serializer
         meta = TaskMeta(request.id, state, value, children=request.children)
-        details = {}
+        details: dict[str, object] = {}
+        if isinstance(number := request.headers.get(CALL_NUMBER_HEADER), int):
+            details[tables.CALL_NUMBER_KEY] = number
         is_in_doubt = request.task_context and request.task_context.is_in_doubt
         if is_in_doubt and state != states.REVOKED and request.reply_to == RESULT_STREAM:
             details[tables.DOUBT_KEY] = time.time() + min(conf.result_expires or DOUBT_S, DOUBT_S)

@@ -50,11 +50,6 @@ class OperationChannel:
         return lowlevel.capabilities_of(self._channel)
 
     @property
-    def has_stream_index(self) -> bool:
-        """Whether the broker finds a stream's messages by their keys."""
-        return self.capabilities.is_leveret
-
-    @property
     def payload_max(self) -> int:
         return lowlevel.payload_max(self._channel)
 

@@ -19,9 +19,11 @@ from leveret.client.blocking.interruptible import InterruptibleFuture, interrupt
 from leveret.task_protocol import clock
 from leveret.task_protocol.calls import truncated_repr
 from leveret.task_protocol.ids import is_own_id, next_number, number_of
+from leveret.task_protocol.lifetimes import DUE_HEADER, keep_header
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import (
+    CALL_NUMBER_HEADER,
     RUNTIME_HEADER,
     TASK_NAME_HEADER,
     WORKER_HEADER,
@@ -29,6 +31,7 @@ from leveret.task_protocol.results import (
     state_properties,
 )
 from leveret.tasks import states
+from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.exceptions import BackendGetMetaError, TaskRevokedError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.stored_errors import exception_from_dict
@@ -37,9 +40,6 @@ from .batch import OutgoingMessage
 
 log = logging.getLogger("leveret.tasks.replies")
 
-SAVED: Final = "SAVED"
-"""The pseudo-state under which a saved group is stored. It isn't final, so the group can be saved
-again."""
 ABORTED: Final = "ABORTED"
 """The state that asks a running task to stop."""
 CACHED_RESULTS_MAX: Final = 10_000
@@ -67,6 +67,15 @@ def discarded_error(task_id: str) -> BackendGetMetaError:
         "AsyncResult that delay() returned. Keep that object, or use a Leveret broker, which "
         "stores results"
     )
+
+
+def unreadable_end(task_id: str, cause: Exception) -> TaskMeta:
+    """Return the state that stands for an end which this process can't decode."""
+    error = BackendGetMetaError(
+        f"task {task_id} has ended, and may have succeeded, but this process cannot read its "
+        f"result: {cause}. Check result_serializer and result_accept_content"
+    )
+    return TaskMeta(task_id, states.FAILURE, error, is_unreadable=True)
 
 
 def decoded_result(meta: TaskMeta) -> object:
@@ -108,6 +117,8 @@ def state_message(
         content["kwargs"] = {name: truncated_repr(value) for name, value in kwargs.items()}
         (content_type, encoding, body), types = _encode_state(content, serializer)
     headers = {**(run_headers or {}), **types}
+    if meta.call_number:
+        headers[CALL_NUMBER_HEADER] = meta.call_number
     properties = state_properties(
         meta.task_id, meta.status, content_type, encoding, headers, finished_attempt
     )
@@ -133,12 +144,18 @@ def describe_run(task: str | None, worker: str | None, runtime_s: float | None) 
     return {name: value for name, value in headers.items() if value is not None}
 
 
-def pending_state_message(task: Mapping[str, Any], serializer: str) -> OutgoingMessage:
+def pending_state_message(
+    task: Mapping[str, Any], conf: Configuration, eta: object
+) -> OutgoingMessage:
     """Return the PENDING state message for the signature `task`, which was just called."""
     id_ = task["options"]["task_id"]
     reply_to = task["options"]["reply_to"]
     call = {"name": task["task"], "args": task["args"], "kwargs": task["kwargs"]}
-    return state_message(TaskMeta(id_, extended=call), reply_to, id_, serializer)
+    headers: dict[str, object] = {**keep_header(conf.result_expires)}
+    if eta:
+        headers[DUE_HEADER] = eta
+    meta = TaskMeta(id_, extended=call)
+    return state_message(meta, reply_to, id_, conf.result_serializer, run_headers=headers)
 
 
 class ResultCache:
@@ -225,7 +242,7 @@ class ResultCache:
         now = datetime.fromisoformat(timestamp) if isinstance(timestamp, str) else clock.now()
         with self._lock:
             old = self._metas.get(meta.task_id)
-            if old is None:
+            if old is None or Report.from_meta(meta).begins_call(Report.from_meta(old)):
                 meta.history = [(meta.status, now)]
             elif not Report.from_meta(meta).replaces(Report.from_meta(old)):
                 return
@@ -241,6 +258,7 @@ class ResultCache:
                 elif old.history[-1:] != [entry]:
                     return  # each lookup of another process's task replays all its states
                 meta.extended = meta.extended or old.extended
+                meta.call_number = meta.call_number or old.call_number
                 meta.history = old.history
                 meta.history_index = known
             is_ready = meta.is_ready
@@ -252,16 +270,27 @@ class ResultCache:
             waiting = self._waiters.get(meta.task_id, {}).copy()
             if is_ready:
                 self._waiters.pop(meta.task_id, None)
-            # A call adds at most one result, so evicting up to two lets an oversized cache shrink.
-            # The cache can grow beyond its limit while `AsyncResult` objects pin their results.
-            for _ in range(min(len(self._metas) - CACHED_RESULTS_MAX, 2)):
-                self._evict_oldest()
+            self._shrink()
         for listener in filter(None, waiting.values()):
             _notify_listener(listener, meta)
         if is_ready:
             for future in waiting:
                 if future.set_running_or_notify_cancel():
                     future.set_result(meta)
+
+    def begin_call(self, task_id: str, number: int) -> None:
+        """Drop the state of a task's earlier calls, and ignore those that are still to come."""
+        with self._lock:
+            if number > self.meta(task_id).call_number:
+                self._metas[task_id] = TaskMeta(task_id, call_number=number)
+                self._metas.move_to_end(task_id)
+                self._shrink()
+
+    def _shrink(self) -> None:
+        # A call adds at most one result, so evicting up to two lets an oversized cache shrink.
+        # The cache can grow beyond its limit while `AsyncResult` objects pin their results.
+        for _ in range(min(len(self._metas) - CACHED_RESULTS_MAX, 2)):
+            self._evict_oldest()
 
     def _evict_oldest(self) -> None:
         if (oldest := next(iter(self._metas))) in self._pins:
@@ -317,7 +346,7 @@ class ResultCache:
         while True:
             with self._lock:
                 cached = self._metas.get(task_id)
-                if listener is None or cached is None or cached is notified:
+                if listener is None or cached is None or cached is notified or not cached.history:
                     if cached is None or not cached.is_ready:
                         self._waiters.setdefault(task_id, {})[future] = listener
                         return future

@@ -133,8 +133,12 @@ async def add_skipped_ends(
     checked: for each key, the offset before which it has no end. This function maintains it.
     """
     firsts: dict[str, int] = {}
+    wanted_states = set(states.READY_STATES)
     for key, messages in stored.by_key.items():
-        if any(Report.from_headers(message.headers).may_hide_end for message in messages):
+        reports = [Report.from_headers(message.headers) for message in messages]
+        if any(report.call_number for report in reports):
+            wanted_states.add(states.PENDING)  # it may begin a later call
+        if any(report.may_hide_end for report in reports):
             firsts[key] = messages[0].offset or 0
     keys = list(firsts)
     ended = set()
@@ -147,7 +151,7 @@ async def add_skipped_ends(
             starts.append(start if start <= firsts[key] else 0)
         arguments: Table = {
             KEY_ARGUMENT: [*chunk],
-            HEADERS_ARGUMENT: {STATE_HEADER: [*sorted(states.READY_STATES)]},
+            HEADERS_ARGUMENT: {STATE_HEADER: [*sorted(wanted_states)]},
             "x-stream-offset": min(starts),
         }
         deliveries = await channel.consume(

@@ -17,16 +17,17 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 from uuid import UUID
 
 from leveret.client.blocking.waits import run_within
 from leveret.client.core.message import BaseMessage
 from leveret.client.type_tags import TYPES_HEADER
-from leveret.task_protocol.ids import id_text, is_celery_address, is_own_id
+from leveret.task_protocol.ids import id_text, is_celery_address, is_generated_id, is_own_id
+from leveret.task_protocol.lifetimes import group_lifetime_s, keep_header
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report
-from leveret.task_protocol.results import TIMESTAMP_HEADER, TaskMeta
+from leveret.task_protocol.results import SAVED, TIMESTAMP_HEADER, TaskMeta
 from leveret.tasks import states
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -38,7 +39,7 @@ from .deadlines import Deadline
 from .direct_reply import result_store_wait_s
 from .end_refresh import EndRefresher
 from .loop_transport import LoopTransport
-from .result_cache import SAVED, SMALL_RESULT_BYTES_MAX, ResultCache, state_message
+from .result_cache import SMALL_RESULT_BYTES_MAX, ResultCache, state_message, unreadable_end
 from .result_queue import DELETE_HEADER, choose_result_queue
 from .result_store import StoredMessages, delete_result, read_after, read_stored, start_index
 from .result_watcher import L, ResultWatcher
@@ -48,6 +49,11 @@ from .transports import AppSettings, Transports
 from .urls import DJANGO_DB, external_backend, is_shared_with_celery, results_enabled
 
 log = logging.getLogger("leveret.tasks.endpoint")
+
+
+def _may_be_reused(task_id: str, call_number: int) -> bool:
+    """Return whether a later call may take the ID of a call that has ended."""
+    return bool(call_number) or not is_generated_id(task_id)
 
 
 @functools.cache
@@ -189,17 +195,19 @@ class Results:
         accept = serialization.content_types(
             self._app.conf.result_accept_content or self._app.conf.accept_content
         )
+        properties = reply.properties
+        headers = properties.headers or {}
         try:
-            properties = reply.properties
-            headers = properties.headers or {}
             types = headers.get(TYPES_HEADER)
             meta = TaskMeta.from_wire(
                 serialization.decode(properties.content_type, reply.body, accept, types)
             )
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)
-            return None
-        _, meta.attempt, meta.is_reusable = Report.from_headers(headers)
+            if not Report.from_headers(headers).is_final:
+                return None
+            meta = unreadable_end(properties.correlation_id or "", error)  # or readers wait forever
+        _, meta.attempt, meta.is_reusable, meta.call_number = Report.from_headers(headers)
         return meta
 
     # Polls
@@ -210,10 +218,9 @@ class Results:
         is_poll: the state's `history` may be incomplete.
         """
         task_id = id_text(task_id)
-        tables = self.tables
-        may_have_row = tables and not self.cache.has_final_state(task_id)
-        if may_have_row and (row := tables.load_final_state(self._app.conf, task_id)) is not None:
-            return cast("TaskMeta", row)  # not cached: the row may be edited or deleted
+        may_have_row = self.tables and not self.cache.has_final_state(task_id)
+        if may_have_row and (row := self._current_row(task_id)) is not None:
+            return row  # not cached: the row may be edited or deleted
         if self.has_stale_end(task_id):
             self.refresh_end(task_id)
         elif self._may_be_stored(task_id) and self._app.reply_to() == RESULT_STREAM:
@@ -291,7 +298,9 @@ class Results:
     def has_stale_end(self, task_id: str) -> bool:
         """Return whether to ask the broker if a new run has replaced a cached end."""
         end = self.cache.end_of(task_id)
-        if end is None or end.is_permanent or self.is_pushed(task_id):
+        if end is None or self.is_pushed(task_id):
+            return False
+        if end.is_permanent and not _may_be_reused(task_id, end.call_number):
             return False
         queue = self._transports.result_queue()
         # During an outage, the cached end is the best answer.
@@ -397,8 +406,24 @@ class Results:
         tables = import_by_name("leveret.tasks.django.tables")
         return tables if tables.are_installed() else None
 
+    def _current_row(self, task_id: str) -> TaskMeta | None:
+        """Return the final state in a task's row, unless a later call or a cancel replaces it."""
+        row: TaskMeta | None = self.tables.load_final_state(self._app.conf, task_id)
+        if row is None:
+            return None
+        number = row.call_number or self.cache.meta(task_id).call_number
+        if not (row.is_in_doubt or _may_be_reused(task_id, number)):
+            return row
+        if self._app.reply_to() == RESULT_STREAM and not self._transports.is_reconnecting:
+            stored = self._take_stored(task_id, self._transports.blocking.poll([task_id]))
+        else:
+            stored = self.cache.meta(task_id)
+        written_us = row.date_done.timestamp() * 1_000_000 if row.date_done else 0
+        is_replaced = stored.call_number > (row.call_number or written_us)
+        return None if is_replaced or (row.is_in_doubt and stored.is_ready) else row
+
     def _load_row(self, task_id: str) -> None:
-        if (row := self.tables.load_final_state(self._app.conf, task_id)) is not None:
+        if (row := self._current_row(task_id)) is not None:
             self.cache.record(row, row.date_done and row.date_done.isoformat())
 
     def _load_row_soon(self, task_id: str) -> Future[None]:
@@ -427,10 +452,14 @@ class Results:
         meta = TaskMeta(id_, state, value, traceback)
         # A poll skips to the newest state, which would hide a final one.
         may_hide = reply_to == RESULT_STREAM and state not in {*states.READY_STATES, SAVED}
+        is_group = state == SAVED and isinstance(value, tuple)
+        keep = keep_header(
+            group_lifetime_s(conf.result_expires) if is_group else conf.result_expires
+        )
+        outgoing = state_message(meta, reply_to, id_, conf.result_serializer, run_headers=keep)
         if withheld := self.withheld():
-            withheld.messages.append(state_message(meta, reply_to, id_, conf.result_serializer))
+            withheld.messages.append(outgoing)
         elif not (may_hide and self._app.look_up(id_, is_poll=True).is_ready):
-            outgoing = state_message(meta, reply_to, id_, conf.result_serializer)
             self.cache_own(meta, reply_to, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
             self._transports.for_thread().send(OutgoingBatch([outgoing]))
         if tables := self.tables:

@@ -57,6 +57,7 @@ class FollowedTask:
         self._task_id = task_id
         self._lock = interruptible_lock()
         self._current: TaskMeta | None = None
+        self._call_number = cache.meta(task_id).call_number
         self._error: BaseException | None = None
         self._unread: dict[object, deque[TaskMeta]] = {}
         self._wakeups: dict[object, Future[None]] = {}
@@ -147,9 +148,10 @@ class FollowedTask:
     def _advance(self, reported: Sequence[TaskMeta]) -> None:
         """Tell the followers the state that these reports lead to, if it is new."""
         with self._lock:
-            current = self._current or TaskMeta(self._task_id)
+            current = self._current or TaskMeta(self._task_id, call_number=self._call_number)
             for meta in reported:
                 if Report.from_meta(meta).replaces(Report.from_meta(current)):
+                    meta.call_number = meta.call_number or current.call_number
                     current = meta
             if current is not self._current:
                 self._current = current

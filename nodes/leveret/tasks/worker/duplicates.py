@@ -119,7 +119,6 @@ class DuplicateFilter:
         """Return the headers of each task's states in the result stream."""
         with lookup_channel(self._transport) as opened:
             channel = OperationChannel(opened)
-            if channel.has_stream_index:  # the previous worker may not have got its confirm
-                await await_earlier_results(channel)
+            await await_earlier_results(channel)  # the previous worker may lack its confirm
             stored = await read_stored(channel, sorted(ids), cancels=False)
         return {id_: [state.headers for state in states] for id_, states in stored.by_key.items()}
