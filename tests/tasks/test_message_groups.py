@@ -5,13 +5,13 @@ from dataclasses import dataclass
 import pytest
 import trio
 
+from leveret.client.capabilities import Capabilities
 from leveret.tasks import App
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_headers
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker.conditions import permits
 from leveret.testing.tasks import worker
-from leveret.transport import Format
 from tests.support.tasks.workers import Farm, all_of
 
 
@@ -83,9 +83,9 @@ def test_invalid_group_options_are_refused(options, text):
 
 
 async def test_a_worker_refuses_to_start_if_the_broker_would_not_keep_the_order(
-    leveret_broker, autojump_clock, monkeypatch, caplog
+    leveret_broker, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr(Format, "MESSAGE_GROUPS", 1_000)
+    monkeypatch.setattr(Capabilities, "is_leveret", False)
     farm = Farm(leveret_broker.url, ordered_by="hare")
 
     with pytest.raises((ImproperlyConfigured, ExceptionGroup)) as raised:
@@ -93,7 +93,6 @@ async def test_a_worker_refuses_to_start_if_the_broker_would_not_keep_the_order(
             pass
 
     assert "feed has ordered_by, but the broker has no message groups" in repr(raised.value)
-    assert "ignores the header x-message-group" in caplog.text
 
 
 @pytest.mark.drops("expired", "celery", count=40)

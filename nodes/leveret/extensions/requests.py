@@ -10,10 +10,22 @@ from typing import Final
 
 import msgspec
 
-from . import key_watches, resumption, revocations, run_states
+from . import key_watches, resumption, revocations, run_states, waiting_calls
 
-Request = key_watches.Watch | resumption.Request | revocations.Request | run_states.GetRunState
-Reply = key_watches.Watching | resumption.Reply | revocations.Reply | run_states.RunState
+Request = (
+    key_watches.Watch
+    | resumption.Request
+    | revocations.Request
+    | run_states.GetRunState
+    | waiting_calls.Request
+)
+Reply = (
+    key_watches.Watching
+    | resumption.Reply
+    | revocations.Reply
+    | run_states.RunState
+    | waiting_calls.Reply
+)
 
 encode: Final = msgspec.msgpack.Encoder().encode
 _requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)

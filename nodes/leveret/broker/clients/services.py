@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from leveret.broker.routing.router import RouterRegistry
     from leveret.broker.tracing.spans import SpanCollector
     from leveret.catalog import Catalog
-    from leveret.extensions import revocations
+    from leveret.extensions import revocations, waiting_calls
     from leveret.extensions.run_states import GetRunState, RunState
 
 
@@ -110,6 +110,7 @@ class BrokerServices:
         "reply_router",
         "routers",
         "serve_revocations",
+        "serve_waiting_calls",
         "sync_barrier",
         "system_publisher",
         "system_queues",
@@ -230,6 +231,9 @@ class BrokerServices:
             Callable[[str, revocations.Request], Awaitable[revocations.Reply]] | None
         ) = None
         """Gets a virtual host and a request. The node sets it, because this needs all nodes."""
+        self.serve_waiting_calls: (
+            Callable[[str, waiting_calls.Request], Awaitable[waiting_calls.Reply]] | None
+        ) = None
         self.accepts_confirmed_acks = True
         self.pending_confirmed_acks = 0
         """The number of consumer acknowledgements that will be confirmed once they are

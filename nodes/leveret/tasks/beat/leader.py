@@ -651,7 +651,7 @@ class Beat:
             batch.messages.append(self.app.outgoing(call, chain=()))
         key = None
         if unique.may_have_key(self.app, call):
-            key = unique.attach_key(self.app, batch, call)
+            key = unique.key_to_acquire(self.app, batch, call)
         if key is not None and (
             holder := await transport.run_operation(
                 lambda channel: unique_keys.acquire_key(channel, key.name, id_)
@@ -661,16 +661,17 @@ class Beat:
                 "skipped the periodic task %s, because task %s has the same unique key and has "
                 "not finished yet",
                 entry.name,
-                holder,
+                holder.id,
             )
             return
+        marker = key and key.sent_marker_batch(batch.messages[-1])
         publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
         notify_published = after_publish_notifier(batch)
         events = OutgoingBatch(sent_events(self.app, batch.messages))
         async with transport.connection.channel(publisher=(publisher, sequence)) as channel:
             await transport.send(batch, channel)
-            if key is not None:  # same channel, so it is deduplicated together with the tick
-                await transport.send(key.sent_marker_batch(), channel)
+            if marker is not None:  # same channel, so it is deduplicated together with the tick
+                await transport.send(marker, channel)
         await transport.send(events)
         notify_published()
         self._status.last_runs_ms[entry.name] = int(clock.now().timestamp() * 1000)

@@ -6,11 +6,8 @@ The headers turn groups on in any queue of a Leveret broker. Other brokers ignor
 from __future__ import annotations
 
 from math import ceil
-from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final
 
-from leveret.amqp.system_queues import system_mark
-from leveret.client import Properties
 from leveret.task_protocol.work_reports import AT_MOST
 from leveret.tasks.config.limits import ClusterLimit, check_at_most, limits_of
 from leveret.tasks.config.rates import parse_rate
@@ -18,7 +15,9 @@ from leveret.tasks.endpoint.unique_keys import check_key_option, key_text, key_v
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
-    from leveret.client import Connection
+    from collections.abc import Sequence
+
+    from leveret.client.capabilities import Capabilities
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.runtime.runnable import RunnableTask
 
@@ -71,7 +70,9 @@ def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[s
     is_hidden = request._hides_arguments
     if task.ordered_by:
         key = key_of(task, task.ordered_by, request)
-        return ordered_headers(group_name("ordered", task.name, key, is_hidden=is_hidden))
+        name = group_name("ordered", task.name, key, is_hidden=is_hidden)
+        # The empty name tells the worker that the call needs no group.
+        return ordered_headers(name) or {GROUP_HEADER: ""}
     # A message has only one group, so the broker holds back the backlog of the narrowest limit.
     limit = next(iter(limits_of(task)), None)
     if task.fair_by and not (limit and task.fair_by == limit.key_option):
@@ -102,7 +103,7 @@ def retry_headers(request: Request) -> dict[str, Any]:
 def keep_order(replaced: Request, headers: dict[str, Any]) -> None:
     """Give a replacement the position of the ordered call, unless it has a group of its own."""
     group = headers.get(GROUP_HEADER)
-    has_own_group = group is not None and group != replaced.headers.get(GROUP_HEADER)
+    has_own_group = bool(group) and group != replaced.headers.get(GROUP_HEADER)
     if "task" in headers and not has_own_group:
         headers.update(retry_headers(replaced))
 
@@ -147,23 +148,11 @@ def group_name(kind: str, task_name: str, key: object, *, is_hidden: bool) -> st
     return "" if key is None else f"{kind}:{key_text(task_name, key, is_hidden=is_hidden)}"
 
 
-async def check_broker_keeps_order(connection: Connection, task_name: str) -> None:
-    """Raise ImproperlyConfigured unless the broker holds back a group's second message.
-
-    This tries it out, because even an upgraded node has no groups until all nodes are upgraded.
-    """
-    properties = Properties(headers=ordered_headers("probe"))
-    async with connection.channel() as channel:
-        queue = await channel.declare_queue(
-            f"celery.probe.{token_hex(8)}", exclusive=True, arguments=system_mark("probe")
-        )
-        for _ in range(2):
-            await channel.publish(b"", queue.name, properties=properties)
-        delivered = [await channel.get(queue.name) for _ in range(2)]
-        await channel.delete_queue(queue.name)
-    if None not in delivered:
+def check_broker_keeps_order(capabilities: Capabilities, task_names: Sequence[str]) -> None:
+    """Raise ImproperlyConfigured if the broker would ignore the `ordered_by` of these tasks."""
+    if task_names and not capabilities.is_leveret:
         raise ImproperlyConfigured(
-            f"{task_name} has ordered_by, but the broker has no message groups, so it would not "
-            "keep the order. Upgrade all Leveret nodes first. With other brokers, use a separate "
-            "queue and a worker with a concurrency of 1"
+            f"{task_names[0]} has ordered_by, but the broker has no message groups, so it would "
+            "not keep the order. Use a Leveret broker, or a separate queue and a worker with a "
+            "concurrency of 1"
         )

@@ -37,7 +37,7 @@ class Plan:
             self.add_call_times(is_in_outbox=False)
         if self.result is None or not unique.may_have_key(app, self.call):
             return None
-        return unique.attach_key(app, self.batch, self.call)
+        return unique.key_to_acquire(app, self.batch, self.call)
 
     def add_call_times(self, *, is_in_outbox: bool) -> None:
         """Timestamp the calls whose IDs may be reused, so workers know if a revocation applies."""

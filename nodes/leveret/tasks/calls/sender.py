@@ -10,6 +10,7 @@ from leveret.tasks.endpoint.given_connections import CONNECTION_OPTIONS, other_u
 
 from . import unique
 from .call_planner import plan_call, without_connection
+from .defaults import CallDefaults, call_defaults
 from .destinations import BROKER, Capture, OutboxRow, current_destination
 from .lazy_chord import send_lazy_chord
 from .message_builder import (
@@ -27,8 +28,6 @@ if TYPE_CHECKING:
     from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
     from leveret.tasks.endpoint.transport import Transport
     from leveret.tasks.signature import Signature
-
-    from .defaults import CallDefaults
 
 
 class Sender:
@@ -106,16 +105,21 @@ class Sender:
         """
         app = self._app
         workflow = app.workflows.get(call.task)
-        if workflow is None or call.task in app.tasks:
-            return apply_before_publish(*build_message(app, call, chain, defaults))
-        return workflow.message_for(call, is_in_chain=bool(chain))
+        if workflow is not None and call.task not in app.tasks:
+            return workflow.message_for(call, is_in_chain=bool(chain))
+        defaults = defaults or call_defaults(app, call.task)
+        task = defaults.task
+        outgoing = apply_before_publish(*build_message(app, call, chain, defaults))
+        if (task is not None and task.unique) or "unique_key" in call.options:
+            unique.attach_key(task, call, outgoing)  # last, because a handler may add the tenant
+        return outgoing
 
     def build_row(
         self, call: Signature, row: OutboxRow, options: Mapping[str, Any]
     ) -> tuple[OutgoingBatch, unique.UniqueKey | None]:
         """Return a call's messages and unique key for an outbox, without contacting the broker."""
         plan = row.run(run_to_end, plan_call(self._app, call, (), None, options, row))
-        key = row.run(plan.complete, self._app)  # a key's function may call tasks, too
+        key = plan.complete(self._app)
         plan.batch.queues += row.batch.queues
         plan.batch.messages[:0] = row.batch.messages
         plan.add_call_times(is_in_outbox=True)

@@ -3,25 +3,31 @@
 The caller acquires the key (see `endpoint.unique_keys`) before it sends the message. The worker
 releases the key before it reports the result. The worker also verifies the key when the task
 starts, so that two such tasks never run together, even after a crash.
+
+A part of a chain or group can't be replaced by another call, and a caller by name may not know the
+option. Such a call is always sent, and its worker waits for the key.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from leveret.client import ClientError, ConnectionClosed, TimedOut
 from leveret.client.type_tags import fields_of
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.endpoint.unique_keys import (
+    ANY_QUEUE,
     KEY_HEADER,
     KEY_IDLE_EXPIRY_MS,
     KEY_TTL_HEADER,
     KEY_TTL_MAX_S,
+    CallPlace,
+    KeyHolder,
     acquire_key,
     check_key_option,
     key_queue_name,
@@ -35,12 +41,15 @@ from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
 
+from .message_groups import GROUP_HEADER
+
 if TYPE_CHECKING:
     from leveret.tasks import App
-    from leveret.tasks.endpoint.batch import OutgoingBatch
+    from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
     from leveret.tasks.endpoint.operations import (
         OperationChannel,
     )
+    from leveret.tasks.protocol.message import Request
     from leveret.tasks.result import AnyResult, AsyncResult
     from leveret.tasks.signature import Signature
 
@@ -63,9 +72,11 @@ class UniqueKey:
     ttl_ms: int
     raise_on_duplicate: bool = False
 
-    def sent_marker_batch(self) -> OutgoingBatch:
-        """Return a batch with the marker message that records that the key's task has been sent."""
-        return marker_batch(self.name, self.task_id, self.ttl_ms)
+    def sent_marker_batch(self, call: OutgoingMessage) -> OutgoingBatch:
+        """Return a batch with the marker message that records that `call` has been sent."""
+        queue = ANY_QUEUE if call.exchange else call.routing_key
+        group = str((call.properties.headers or {}).get(GROUP_HEADER, ""))
+        return marker_batch(self.name, self.task_id, self.ttl_ms, CallPlace(queue, group))
 
 
 def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult) -> AnyResult:
@@ -77,9 +88,11 @@ def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResul
         OperationalError: the broker didn't confirm the call.
         DuplicateTaskError: the key is held, and `raise_on_duplicate` is set.
     """
-    with _Claim(app, key) as claim:
-        if (holder := app._transports.for_thread().run_operation(claim.acquire)) is not None:
-            return handle_duplicate(app, result, key, holder)
+    marker = key.sent_marker_batch(batch.messages[-1])
+    with _Claim(app, key, marker) as claim:
+        holder = app._transports.for_thread().run_operation(claim.acquire)
+        if holder is not None and not holder.has_ended:
+            return handle_duplicate(app, result, key, holder.id)
         try:
             app._sender.publish(batch)
         except OperationalError as error:
@@ -87,8 +100,9 @@ def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResul
                 app._transports.for_thread().run_operation(claim.release)
             raise
         claim.is_sent = True
-        with suppress(OperationalError):  # the task is sent, and its worker verifies the key
-            app._sender.publish(key.sent_marker_batch())
+        if holder is None:
+            with suppress(OperationalError):  # the task is sent, and its worker verifies the key
+                app._sender.publish(marker)
     return result
 
 
@@ -96,12 +110,13 @@ async def send_unique_async(
     app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
 ) -> AnyResult:
     """Send a task if its unique key is free. This is the async version of `send_unique`."""
-    with _Claim(app, key) as claim:
+    marker = key.sent_marker_batch(batch.messages[-1])
+    with _Claim(app, key, marker) as claim:
         holder = await app._transports.for_loop().run_operation_async(
             claim.acquire, must_finish=True
         )
-        if holder is not None:
-            return handle_duplicate(app, result, key, holder)
+        if holder is not None and not holder.has_ended:
+            return handle_duplicate(app, result, key, holder.id)
         try:
             await app._sender.publish_async(batch)
         except OperationalError as error:
@@ -111,17 +126,19 @@ async def send_unique_async(
                 )
             raise
         claim.is_sent = True
-        with suppress(OperationalError):
-            await app._sender.publish_async(key.sent_marker_batch())
+        if holder is None:
+            with suppress(OperationalError):
+                await app._sender.publish_async(marker)
     return result
 
 
 class _Claim:
     """One call's hold on its key. If the call is cancelled, the key is freed in the background."""
 
-    def __init__(self, app: App, key: UniqueKey) -> None:
+    def __init__(self, app: App, key: UniqueKey, marker: OutgoingBatch) -> None:
         self._app = app
         self._key = key
+        (self._marker,) = marker.messages
         self._is_held: Future[bool] = Future()
         """Cancelled if the caller leaves while the key is still being acquired."""
         self.is_sent = False
@@ -141,7 +158,7 @@ class _Claim:
         operation = self._mark_as_sent if self.is_sent else self.release
         self._app._transports.for_loop().start_operation(operation, must_finish=True)
 
-    async def acquire(self, channel: OperationChannel) -> str | None:
+    async def acquire(self, channel: OperationChannel) -> KeyHolder | None:
         holder = await acquire_key(channel, self._key.name, self._key.task_id)
         try:
             self._is_held.set_result(holder is None)
@@ -155,7 +172,7 @@ class _Claim:
         await release_key(channel, self._key.name, self._key.task_id, unless_marked=True)
 
     async def _mark_as_sent(self, channel: OperationChannel) -> None:
-        (marker,) = self._key.sent_marker_batch().messages
+        marker = self._marker
         await channel.publish(marker.body, marker.routing_key, properties=marker.properties)
 
 
@@ -203,60 +220,96 @@ def may_have_key(app: App, task: Signature) -> bool:
     return is_declared_unique or "unique_key" in task.options
 
 
-def attach_key(app: App, batch: OutgoingBatch, task: Signature) -> UniqueKey | None:
-    """Compute the unique key of a single task's call, and add it to the message's headers.
+def key_headers(
+    task: RunnableTask[..., Any, Any] | None,
+    name: str,
+    call: tuple[Sequence[Any], Mapping[str, Any]],
+    options: Mapping[str, Any],
+    headers: Mapping[str, Any],
+) -> dict[str, Any]:
+    """Return the headers that name a call's unique key, or none if this call has no key.
 
-    Return None if this call has no key.
+    task: None if this process doesn't know it.
+    call: the positional and the keyword arguments.
 
     Raises:
         ImproperlyConfigured: `unique`, `unique_for` or `unique_key` cannot be used.
+    """
+    value = options.get("unique_key")
+    if value is None:
+        if task is None or not task.unique:
+            return {}
+        check_key_option("unique", task.unique, task.run, task.name)
+        if untag(call)[1] is not None:  # it comes from an outbox or from a message
+            call = task._convert_arguments(*call)
+        value = key_value(task.unique, task.run, *call)
+        if value is None and callable(task.unique):
+            return {}
+    if tenant := tenants.from_headers(headers):  # its order 7 is not another tenant's
+        value = [tenant, value]
+    if types := sorted(_types_in(value)):
+        value = [value, types]
+    unique_for = options.get("unique_for") or (DEFAULT_TTL_S if task is None else task.unique_for)
+    return {
+        KEY_HEADER: key_queue_name(KEY_QUEUE_PREFIX, name, value),
+        KEY_TTL_HEADER: _ttl_to_ms(unique_for),
+    }
+
+
+def attach_key(
+    task: RunnableTask[..., Any, Any] | None, call: Signature, outgoing: OutgoingMessage
+) -> None:
+    """Add a call's unique key to its message, if it has one."""
+    headers: Any = outgoing.properties.headers
+    headers.update(key_headers(task, call.task, (call.args, call.kwargs), call.options, headers))
+
+
+def key_to_acquire(app: App, batch: OutgoingBatch, task: Signature) -> UniqueKey | None:
+    """Return the key that the caller of a single task takes, or None if this call has none.
+
+    Raises:
+        ImproperlyConfigured: the call isn't a single task, or its key would last too long.
     """
     if task.subtask_type is not None:
         raise ImproperlyConfigured(
             "unique_key works only for single tasks, not for chains or groups"
         )
-    registered_task = app.tasks.find(task.task)
-    value = task.options.get("unique_key")
     headers: Any = batch.messages[-1].properties.headers
-    if value is None:
-        if registered_task is None or not registered_task.unique:
-            return None
-        check_key_option(
-            "unique", registered_task.unique, registered_task.run, registered_task.name
-        )
-        call: Any = task.args, task.kwargs
-        if untag(call)[1] is not None:  # it comes from an outbox or from a message
-            call = registered_task._convert_arguments(*call)
-        value = key_value(registered_task.unique, registered_task.run, *call)
-        if value is None and callable(registered_task.unique):
-            return None
-        if tenant := tenants.from_headers(headers):  # its order 7 is not another tenant's
-            value = [tenant, value]
-    if types := sorted(_types_in(value)):
-        value = [value, types]
-    unique_for = task.options.get("unique_for")
-    if not unique_for:
-        unique_for = DEFAULT_TTL_S if registered_task is None else registered_task.unique_for
-    ttl_ms = _ttl_to_ms(unique_for)
+    if KEY_HEADER not in headers:
+        if task.options.get("unique_key") is not None:
+            raise ImproperlyConfigured(
+                f"unique_key works only for tasks. Give the run of {task.task} an ID instead"
+            )
+        return None
     raises = task.options.get("raise_on_duplicate")
     if raises is None:
+        registered_task = app.tasks.find(task.task)
         raises = registered_task is not None and registered_task.raise_on_duplicate
-    key = UniqueKey(
-        key_queue_name(KEY_QUEUE_PREFIX, task.task, value),
-        task.options["task_id"],
-        ttl_ms,
-        raise_on_duplicate=bool(raises),
-    )
-    headers.update({KEY_HEADER: key.name, KEY_TTL_HEADER: ttl_ms})
     # No worker can renew the key before the task is due, so add the delay.
-    key = replace(key, ttl_ms=ttl_ms + int(headers.get("x-delay") or 0))
-    if key.ttl_ms > KEY_IDLE_EXPIRY_MS:
+    ttl_ms = headers[KEY_TTL_HEADER] + int(headers.get("x-delay") or 0)
+    if ttl_ms > KEY_IDLE_EXPIRY_MS:
         days_max = KEY_IDLE_EXPIRY_MS // _DAY_MS
         raise ImproperlyConfigured(
             f"the task {task.task} would hold its unique lock for more than {days_max} days. Use "
             "a shorter countdown, or a shorter unique_for"
         )
-    return key
+    return UniqueKey(headers[KEY_HEADER], task.options["task_id"], ttl_ms, bool(raises))
+
+
+def inherits_key(app: App, replaced: Request, replacement: Signature) -> bool:
+    """Return whether a replacement keeps the key of the call that it replaces.
+
+    A call holds one key, so another task that has a key of its own takes that one instead.
+    """
+    if replacement.subtask_type is not None:
+        return False
+    return replacement.task == replaced.task or not may_have_key(app, replacement)
+
+
+def keep_key(previous: Request, headers: dict[str, Any]) -> None:
+    """Give a call's next message the key that the call holds, whatever its arguments are now."""
+    if KEY_HEADER in previous.headers and headers.get("id") == previous.id:
+        headers.update({name: previous.headers.get(name) for name in (KEY_HEADER, KEY_TTL_HEADER)})
 
 
 def _ttl_to_ms(seconds: object) -> int:

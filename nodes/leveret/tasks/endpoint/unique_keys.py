@@ -4,6 +4,9 @@ A key is a queue whose arguments name the task that holds it. The first declarat
 the broker refuses later ones with other arguments. A marker message in the queue names the holder
 and shows that its task was sent; the marker expires with the key. A key without a marker belongs to
 a caller that is still sending or has died, so others take it over after a short wait.
+
+The marker of a call also names the call's queue. Whoever finds the key taken asks the broker
+whether that call still exists, so a key doesn't outlast a call that was purged or dropped.
 """
 
 from __future__ import annotations
@@ -12,11 +15,12 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from leveret.amqp.fields import Table
 from leveret.amqp.system_queues import system_mark
 from leveret.client import NotFound, PreconditionFailed, Properties, Queue
+from leveret.extensions.waiting_calls import CheckedKey, CheckKey
 from leveret.task_protocol import locks
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -36,7 +40,7 @@ KEY_TTL_HEADER: Final = "x-unique-for"
 """The task header with the key's time to live, in milliseconds."""
 KEY_TTL_MAX_S: Final = 7 * 86_400.0
 KEY_IDLE_EXPIRY_MS: Final = 45 * 86_400_000
-"""An unused key's queue expires after this time. Older nodes allow at most 49 days."""
+"""An unused key's queue expires after this time."""
 MARKER_TIMEOUT_S: Final = 5.0
 """How long other callers wait for a key's marker message before they take the key over.
 
@@ -44,12 +48,36 @@ If the key's holder takes longer to send its task, it may lose the key. Then bot
 after the other."""
 MARKER_POLL_INTERVAL_S: Final = 0.05
 """How often a competing caller checks for the marker."""
+ANY_QUEUE: Final = ""
+"""Stands for the queue of a call that an exchange routes."""
+_QUEUE_HEADER: Final = "x-call-queue"
+_GROUP_HEADER: Final = "x-call-group"
+_ENDED_HEADER: Final = "x-call-ended"
+
+
+class CallPlace(NamedTuple):
+    """The queue in which a call waits, and its message group, if it has one."""
+
+    queue: str
+    group: str = ""
+
+
+class KeyHolder(NamedTuple):
+    """The task that holds a key.
+
+    place: None for the key of a limit, which no call holds.
+    has_ended: it has its final state, but its function couldn't be stopped, and still runs.
+    """
+
+    id: str
+    place: CallPlace | None = None
+    has_ended: bool = False
 
 
 async def acquire_key(
     channel: OperationChannel, key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS
-) -> str | None:
-    """Acquire a key for the task `id_`. Return None, or the ID of the task that holds it.
+) -> KeyHolder | None:
+    """Acquire a key for the task `id_`. Return None, or the task that holds it.
 
     idle_ms: how long the broker keeps a key that nobody uses.
     """
@@ -71,17 +99,41 @@ async def acquire_key(
             await channel.sleep(MARKER_POLL_INTERVAL_S)
             waited_s += MARKER_POLL_INTERVAL_S
             continue
-        holder = str(marker.properties.correlation_id)
-        if holder == stale_holder:
+        holder = _read_marker(marker.properties)
+        if holder.id == stale_holder:
             # The marker is stale: before it arrived, its task finished and another task took the
             # key.
             await channel.ack(marker)
             continue
         await channel.nack(marker)
-        with suppress(NotFound):
-            if await declare_key_queue(channel, key, holder, idle_ms, check_only=True):
-                return holder
-            stale_holder = holder  # unless the key has changed hands just now
+        status = await _check_holder(channel, key, holder, idle_ms)
+        if status == "taken":
+            return holder
+        # The marker is stale, unless the key has changed hands just now.
+        stale_holder = holder.id if status == "other" else None
+
+
+def _read_marker(marker: Properties) -> KeyHolder:
+    headers = marker.headers or {}
+    place = None
+    if _QUEUE_HEADER in headers:
+        place = CallPlace(str(headers[_QUEUE_HEADER]), str(headers.get(_GROUP_HEADER)))
+    return KeyHolder(str(marker.correlation_id), place, _ENDED_HEADER in headers)
+
+
+async def _check_holder(
+    channel: OperationChannel, key: str, holder: KeyHolder, idle_ms: int
+) -> str:
+    """Return the status of `CheckedKey`. A broker without that request only compares the holder."""
+    if holder.place is not None and channel.capabilities.is_leveret:
+        with suppress(PreconditionFailed):  # the cluster is being upgraded
+            question = CheckKey(key, holder.id, holder.place.queue)
+            return (await channel.request(question, CheckedKey)).status
+    try:
+        is_holder = await declare_key_queue(channel, key, holder.id, idle_ms, check_only=True)
+    except NotFound:
+        return "free"
+    return "taken" if is_holder else "other"
 
 
 async def release_key(
@@ -150,9 +202,16 @@ async def declare_key_queue(
     return queue
 
 
-def marker_batch(key: str, id_: str, ttl_ms: int) -> OutgoingBatch:
-    """Return the marker message, which records that a key's task has been sent."""
-    properties = Properties(delivery_mode=2, expiration=str(ttl_ms), correlation_id=id_)
+def marker_batch(
+    key: str, id_: str, ttl_ms: int, place: CallPlace, *, has_ended: bool = False
+) -> OutgoingBatch:
+    """Return the marker message, which records that a key's task has been sent, and where."""
+    headers: Table = {_QUEUE_HEADER: place.queue, _GROUP_HEADER: place.group}
+    if has_ended:
+        headers[_ENDED_HEADER] = True
+    properties = Properties(
+        delivery_mode=2, expiration=str(ttl_ms), correlation_id=id_, headers=headers
+    )
     return OutgoingBatch([OutgoingMessage("", key, properties, b"")])
 
 

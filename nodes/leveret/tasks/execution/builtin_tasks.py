@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from leveret.tasks.canvas import group
+from leveret.tasks.config.limits import limits_of
+
 from .runner import call_async_task
 
 if TYPE_CHECKING:
@@ -22,17 +25,22 @@ def call_blocking(task: RunnableTask[..., Any, Any], *args: Any, **kwargs: Any) 
 
 
 def _map(self: Any, task: Any, it: Iterable[Any]) -> list[Any]:
-    run = self.app.tasks[task["task"]]
-    args = task["args"]
-    kwargs = task["kwargs"]
-    return [call_blocking(run, value, *args, **kwargs) for value in it]
+    return _starmap(self, task, [(value,) for value in it])
 
 
 def _starmap(self: Any, task: Any, it: Iterable[Sequence[Any]]) -> list[Any]:
     run = self.app.tasks[task["task"]]
-    args = task["args"]
+    calls = [(*values, *task["args"]) for values in it]
     kwargs = task["kwargs"]
-    return [call_blocking(run, *values, *args, **kwargs) for values in it]
+    is_in_worker = not (self.request.is_eager or self.request.called_directly)
+    if calls and is_in_worker and _needs_own_messages(run):
+        self.replace(group([run.si(*args, **kwargs) for args in calls], app=self.app))
+    return [call_blocking(run, *args, **kwargs) for args in calls]
+
+
+def _needs_own_messages(task: RunnableTask[..., Any, Any]) -> bool:
+    """Return whether a task has an option that a call of its function alone would escape."""
+    return bool(task.unique or task.ordered_by or limits_of(task))
 
 
 def _accumulate(_self: Any, *args: Any, index: int | None = None) -> Any:

@@ -216,12 +216,14 @@ def run_untraced(
             try:
                 if context is not None:
                     is_shielded.set(False)
+                    context.is_running = True
                     if context.is_stop_due:
                         raise ThreadStopped
                 value = (blocking or entry)(*args, **kwargs)
             finally:
                 if context is not None:
                     is_shielded.set(True)
+                    context.is_running = False
             if type(value) is CoroutineType and not request.is_eager:
                 _refuse_coroutine(value)
         except BaseException as error:
@@ -275,6 +277,7 @@ async def _run_in_current_loop(
         return await hook_thread.run(partial(run, task, request))
     started_at = time.perf_counter()
     has_begun = False
+    context = request.task_context
     with _CurrentTaskScope(task, request):
         try:
             _before_run(task, request)
@@ -282,8 +285,14 @@ async def _run_in_current_loop(
             entry = task.entry
             request.is_called_by_worker = entry is task
             args, kwargs = task._convert_arguments(request.args, request.kwargs)
-            with hook_thread.database.shared():
-                value = await entry(*args, **kwargs)
+            try:
+                if context is not None:
+                    context.is_running = True
+                with hook_thread.database.shared():
+                    value = await entry(*args, **kwargs)
+            finally:
+                if context is not None:
+                    context.is_running = False
         except BaseException as error:
             if _should_propagate(request, error):
                 raise

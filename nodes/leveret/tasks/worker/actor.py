@@ -192,6 +192,8 @@ class WorkerActor(Actor[WorkerMessage]):
         )
         self._attempts.remove(attempt)
         attempt.on_end_stored()
+        if attempt.ended is not None:
+            attempt.ended.set()
         if result is not None and (
             attempt.facts.is_revoked or request.id in self._attempts.revoked
         ):

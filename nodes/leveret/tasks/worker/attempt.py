@@ -74,6 +74,8 @@ class Attempt:
         """The outcome that counts even after a terminate, because it has had effects."""
         self.end_stored: trio.Event | None = None
         """After a cancel: the event that this worker has stored the end, or has given that up."""
+        self.ended: trio.Event | None = None
+        """For whoever needs it: the event that the attempt has left the worker's table."""
 
     @property
     def needs_announcement(self) -> bool:

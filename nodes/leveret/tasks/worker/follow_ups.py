@@ -25,10 +25,10 @@ from leveret.tasks.calls.planner import (
     freeze,
     plan_messages,
 )
+from leveret.tasks.calls.unique import inherits_key, keep_key
 from leveret.tasks.canvas import chain, chord, first_result_tuples, group, leaf_tasks
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.unique_keys import KEY_HEADER, KEY_TTL_HEADER
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.execution.runner import Replaced, TaskResult
 from leveret.tasks.protocol import message, serialization
@@ -278,6 +278,7 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
             send(app.send_task, request.task, retry_request.args, retry_request.kwargs, **given)
         for one in captured.messages:
             (one.properties.headers or {}).update(order_headers)
+            keep_key(request, one.properties.headers or {})
             is_direct = not is_rerouted and one.routing_key == queue
             batch.messages.append(one._replace(exchange="", queue=None) if is_direct else one)
     # An override that takes a lock sends nothing, because this very call holds the lock.
@@ -317,9 +318,6 @@ def _add_replacement(app: App, batch: OutgoingBatch, request: Request, sig: Any)
     }
     _set_last_id(sig, request.id)  # the caller waits for this ID
     sig.options.setdefault("task_id", request.id)
-    if KEY_HEADER in request.headers and sig.subtask_type is None:  # the same ID holds the key
-        key = {name: request.headers.get(name) for name in (KEY_HEADER, KEY_TTL_HEADER)}
-        sig.options.setdefault("headers", {}).update(key)
     freeze(sig, app, request.reply_to)
     nesting = {"replaced_task_nesting": options["replaced_task_nesting"]}
     rest = [
@@ -329,5 +327,7 @@ def _add_replacement(app: App, batch: OutgoingBatch, request: Request, sig: Any)
     for outgoing in batch.messages:
         headers = outgoing.properties.headers or {}
         keep_order(request, headers)
+        if inherits_key(app, request, sig):
+            keep_key(request, headers)
         if message.BRANCH_HEADER in request.headers:
             headers[message.BRANCH_HEADER] = request.headers[message.BRANCH_HEADER]

@@ -10,6 +10,7 @@ import logging
 import pickle
 import signal
 from contextlib import suppress
+from functools import partial
 from traceback import format_exception
 from typing import Any, Final
 
@@ -38,6 +39,7 @@ from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.task import Task
 
+from . import abandoned
 from .attempt import Attempt, Ending, revoked_result, task_label
 from .conditions.unique_key import UniqueKeyManager
 from .decisions import (
@@ -204,6 +206,9 @@ class ResultReporter:
             settlement = decide_settlement(result, facts)
             if settlement is Settlement.REQUEUE and result.is_failure:  # it isn't the task's end
                 result = TaskResult(states.REJECTED, Reject(result.value, requeue=True))
+            is_exclusive = task.ordered_by or KEY_HEADER in request.headers
+            if is_exclusive and result.state in {states.RETRY, states.REJECTED}:
+                await self._wait_for_function(request)  # the next attempt must not overlap it
         try:
             result = await self._report_result(
                 task,
@@ -232,6 +237,9 @@ class ResultReporter:
                 await self._ownership.finish_early_ack(request)
         if ending.is_retried_in_place:
             return ending
+        if task.ordered_by and abandoned.is_running(request):  # settling starts the next call
+            attempt.on_end_stored()
+            await self._wait_for_function(request)
         if not delivery.is_settled:
             await self._settle(request, delivery, settlement, result)
         elif result.state == states.RETRY and settlement is Settlement.ACK and not result.is_snooze:
@@ -240,6 +248,13 @@ class ResultReporter:
             outcomes.report_failure(attempt.queue, delivery)
         ending.has_finished = settlement is Settlement.ACK and result.state != states.REJECTED
         return ending
+
+    async def _wait_for_function(self, request: Request) -> None:
+        """Wait for a function that has outlived its attempt, unless the worker shuts down."""
+        if abandoned.is_running(request):
+            with suppress(RequeueMessage):
+                wait = partial(abandoned.wait_for_return, request)
+                await self._worker.held_messages.hold_until(wait)
 
     async def _settle(
         self, request: Request, delivery: Message, settlement: Settlement, result: TaskResult

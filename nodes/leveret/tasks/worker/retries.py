@@ -15,7 +15,6 @@ from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import GROUP_FIRST_HEADER
 from leveret.tasks.calls.options import PROPERTY_OPTIONS
 from leveret.tasks.endpoint.batch import OutgoingMessage
-from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
@@ -39,8 +38,6 @@ async def retry_in_place(
         return False
     if len(messages) != 1 or attempt.request.earlier_retries:
         return False
-    if KEY_HEADER in delivery.headers:
-        return False  # A purge would remove the retry, but leave its unique key locked.
     [successor] = messages
     headers: dict[str, Any] = successor.properties.headers or {}
     try:

@@ -39,6 +39,8 @@ class TaskContext:
 
     has_paused = False
     is_closed = False
+    is_running = False
+    """Whether the task's function is running in this process, perhaps after the attempt's end."""
     is_in_doubt = False
     """Whether the outcome's hooks run although the worker may have missed a cancel."""
     is_revoked = False

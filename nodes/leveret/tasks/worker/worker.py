@@ -14,7 +14,6 @@ from typing import Any, Final
 import trio
 
 from leveret.client import (
-    AccessRefused,
     Channel,
     ChannelClosed,
     ClientError,
@@ -53,7 +52,7 @@ from .admission import Admission
 from .announcements import Announcer
 from .autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
 from .bootstep_runner import BootstepRunner, run_consumer
-from .conditions import batch, order, permits, slot, unique_key
+from .conditions import batch, group, order, permits, slot, unique_key
 from .crash_journal import CrashJournal, CrashReport
 from .direct_reply import DirectReplySender
 from .duplicates import DuplicateFilter
@@ -297,7 +296,9 @@ class Worker(WorkerState):
             permits.check_broker_supports_limits(
                 self.app.tasks.values(), transport.connection.capabilities
             )
-            await self._check_ordering(transport)
+            runnables = {**self.app.tasks, **self.app.workflows}
+            ordered = [name for name, runnable in runnables.items() if runnable.ordered_by]
+            check_broker_keeps_order(transport.connection.capabilities, ordered)
             for work in (
                 partial(self.events.run, heartbeat_s=self._heartbeat_s),
                 partial(control.serve_control_requests, self, mailbox),
@@ -384,8 +385,8 @@ class Worker(WorkerState):
             task_channel=task_channel,
             is_revoked=self.is_revoked,
         )
-        unique_keys = unique_key.UniqueKeyManager(transport, self.held_messages, nursery, ownership)
-        limiter = permits.ClusterLimiter(self, transport, nursery)
+        unique_keys = unique_key.UniqueKeyManager(self, transport, background, ownership)
+        limiter = permits.ClusterLimiter(self, transport, background)
         admission = Admission(
             self,
             transport,
@@ -404,6 +405,7 @@ class Worker(WorkerState):
         suspects = SuspectReporter(transport)
         background.start_soon(suspects.withdraw_on_stop, self._stop_requested)
         conditions = order.StartConditions(
+            groups=group.GroupJoiner(self, transport, ownership),
             unique_keys=unique_keys,
             batcher=batch.Batcher(self, transport, nursery),
             suspects=suspects,
@@ -426,21 +428,6 @@ class Worker(WorkerState):
             journal=self._journal,
         )
         return Pipeline(admission, executor, reporter, nursery)
-
-    async def _check_ordering(self, transport: AsyncTransport) -> None:
-        """Raise ImproperlyConfigured if the broker would ignore an `ordered_by`."""
-        names = [name for name, task in self.app.tasks.items() if task.ordered_by]
-        names += [name for name, workflow in self.app.workflows.items() if workflow.ordered_by]
-        while names and not is_closed(transport.connection):
-            try:
-                await check_broker_keeps_order(transport.connection, names[0])
-            except AccessRefused:
-                raise
-            except ClientError as error:
-                log.warning("could not check that the broker keeps order; trying again: %s", error)
-                await trio.sleep(RETRY_DELAY_S)
-            else:
-                return
 
     async def _serve_workflows(
         self, transport: AsyncTransport, long_work: LongWorkReporter

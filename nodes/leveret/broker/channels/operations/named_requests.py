@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.amqp import errors
-from leveret.extensions import requests, resumption, revocations
+from leveret.extensions import requests, resumption, revocations, waiting_calls
 from leveret.extensions.key_watches import Watch
 from leveret.extensions.run_states import GetRunState
 
 from . import key_watches, revoked_calls, run_states, sessions
+from . import waiting_calls as waiting_call_requests
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -24,6 +25,7 @@ _HANDLERS: Final[dict[type | UnionType, Handler]] = {
     Watch: key_watches.handle_request,
     resumption.Request: sessions.handle_request,
     revocations.Request: revoked_calls.handle_request,
+    waiting_calls.Request: waiting_call_requests.handle_request,
 }
 """Each handler checks the user's permissions itself."""
 

@@ -25,6 +25,10 @@ RETRY_DELAY_S: Final = 0.05
 _NOT_LEADER: Final = "this node is not the leader of the queue"
 
 
+class LeaderTooOld(OperationError):
+    """A queue's leader lacks an operation, because the cluster is being upgraded."""
+
+
 async def ask_queue_actor(context: NodeContext, queue: Queue, request: QueueRequest[R]) -> R:
     """Send a request to the queue's local actor, and return the leader's reply.
 
@@ -134,8 +138,8 @@ def _leader_of(context: NodeContext, queue: Queue) -> int | None:
     return context.replicas.groups[queue.shard].leader if queue.shard else queue.home
 
 
-def _leader_too_old_error(queue: Queue, leader: int) -> OperationError:
-    return OperationError(
+def _leader_too_old_error(queue: Queue, leader: int) -> LeaderTooOld:
+    return LeaderTooOld(
         "unavailable",
         f'node {leader} leads queue "{queue.name}", but its version is too old for this request',
         remedy="upgrade this node",

@@ -1,9 +1,10 @@
 """Cluster-wide task limits, enforced with permits that are messages in a queue.
 
 Each limit has a queue with one permit per task that may run at once. A worker holds a permit
-unacknowledged while the task runs, so the permit returns if the worker dies. For a rate limit, the
-worker replaces the permit with a delayed one. So the broker enforces the rate, even while no worker
-is running. A call with several limits holds each permit until it has them all.
+unacknowledged while the task runs, so the permit returns if the worker dies. It resumes the permit
+after a reconnect, as it does the call. For a rate limit, the worker replaces the permit with a
+delayed one. So the broker enforces the rate, even while no worker is running. A call with several
+limits holds each permit until it has them all.
 
 A call takes its first permit only once the wait list of each of its limits, and that of its task,
 has admitted it. If one of its limits is full, it leaves its places in the later lists to others.
@@ -63,6 +64,7 @@ from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.task import Task
+from leveret.tasks.worker import abandoned
 from leveret.tasks.worker.attempt import Attempt, revoked_result
 from leveret.tasks.worker.batched_lookup import lookup_channel
 from leveret.tasks.worker.events import REASON_EXPIRED
@@ -231,7 +233,7 @@ class PermitPool:
 class ClusterLimiter:
     """Acquires the permits for tasks that have cluster-wide limits.
 
-    nursery: runs the refreshes that keep limits from expiring while tasks run.
+    nursery: runs what keeps limits and permits alive. It must not delay the worker's shutdown.
     """
 
     def __init__(
@@ -283,7 +285,11 @@ class ClusterLimiter:
             start.slots = start.threads = None  # the permit has a slot
             return await proceed(start)
         finally:
-            await permit.release()
+            if abandoned.is_running(attempt.request):
+                permit.release_slot()
+                self._nursery.start_soon(_release_after_return, permit, attempt.request)
+            else:
+                await permit.release()
 
     def overflow_delay_s(self, attempt: Attempt) -> float:
         """Return how long the broker should keep a call that has no room here, or 0 if it has."""
@@ -407,7 +413,7 @@ class ClusterLimiter:
                 channel = self._transport.connection.channel(transactional=bool(pool.period_s))
                 async with AsyncExitStack() as stack:
                     await stack.enter_async_context(channel)
-                    deliveries = channel.consume(queue, prefetch=1)
+                    deliveries = channel.consume(queue, prefetch=1, resumable=not pool.period_s)
                     try:
                         token = await self._next_token(pool, deliveries, report)
                     except NotFound:
@@ -531,6 +537,13 @@ class ClusterLimiter:
                     )
 
 
+async def _release_after_return(permit: Permit, request: Request) -> None:
+    try:
+        await abandoned.wait_for_return(request)
+    finally:
+        await permit.release()
+
+
 @contextmanager
 def _asking(pool: PermitPool, permit: Permit) -> Iterator[None]:
     """Count a call among those that need the pool's permit next."""
@@ -610,12 +623,12 @@ async def _find_or_create_permit_queue(opened: Channel, pool: PermitPool) -> str
     for error in errors:
         if error is not None:
             raise error
-    existing_queue = await acquire_key(channel, name, queue, pool.idle_expiry_ms)
-    if existing_queue is None:
+    holder = await acquire_key(channel, name, queue, pool.idle_expiry_ms)
+    if holder is None:
         await channel.publish(b"", name, properties=_marker_properties(queue))
         return queue
     await channel.delete_queue(queue)
-    return existing_queue
+    return holder.id
 
 
 def _marker_properties(queue: str) -> Properties:

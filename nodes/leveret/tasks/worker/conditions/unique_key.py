@@ -6,107 +6,147 @@ With `unique_until="start"`, it only releases the key, just before the task runs
 
 import logging
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
+from math import inf
 from typing import Final
+from weakref import WeakValueDictionary
 
 import trio
 
-from leveret.client import ClientError, OwnershipLost
+from leveret.client import ClientError, OwnershipLost, lowlevel
+from leveret.extensions.resumption import Announce, Announced, digest_of
 from leveret.task_protocol import clock
+from leveret.task_protocol.ids import new_id
 from leveret.tasks import states
+from leveret.tasks.calls.message_groups import GROUP_HEADER, retry_headers
+from leveret.tasks.calls.unique import DEFAULT_TTL_S, inherits_key, key_headers
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.unique_keys import (
+    ANY_QUEUE,
     KEY_HEADER,
     KEY_TTL_HEADER,
     KEY_TTL_MAX_S,
+    CallPlace,
+    KeyHolder,
     acquire_key,
     marker_batch,
     release_key,
     remove_late_marker,
 )
+from leveret.tasks.exceptions import InvalidTaskError
 from leveret.tasks.execution.runner import REPLACED, TaskResult
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.worker.held_messages import HeldMessages, RequeueMessage
+from leveret.tasks.support.public_data import printable
+from leveret.tasks.worker import abandoned
+from leveret.tasks.worker.attempt import Attempt
+from leveret.tasks.worker.batched_lookup import cancel_on_interruption, lookup_channel
+from leveret.tasks.worker.delays import postpone
+from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.ownership import TaskOwnership
+from leveret.tasks.worker.worker_state import WorkerState
 
 from .start import Proceed, Start
 
 log = logging.getLogger("leveret.tasks.worker")
 
 RENEWED_KEY_TTL_MS: Final = 60_000
-"""The time to live of an early-acknowledged task's key, which the worker keeps renewing. If the
-worker dies, the key expires after this time."""
+"""The time to live of a key whose call has no message, which the worker keeps renewing. If the
+worker dies, a broker that can't check for the call frees the key after this time."""
 LATE_MARKER_DELAY_S: Final = 1.0
 """When to look again for the caller's marker, if the task has started before it was stored."""
+ANNOUNCE_DELAY_S: Final = 0.1
+"""Shorter calls aren't announced. Until then, only the message shows that the call exists."""
 RETRY_DELAY_S: Final = 0.5
-RETRY_DELAY_MAX_S: Final = 30.0
+RETRY_DELAY_MAX_S: Final = 5.0
 """The maximum delay between checks of whether a key is free."""
+WAITING_CALLS_MAX: Final = 1_000
+"""Once this many calls wait for keys in one worker, further ones wait in the broker."""
+
+
+@dataclass
+class _Line:
+    """The calls in one worker that need the same key."""
+
+    asking: trio.Lock = field(default_factory=trio.Lock)
+    """Held for each request, or the calls would take the key's marker from each other."""
+    first: trio.Lock = field(default_factory=trio.Lock)
+    """Held by the only call that polls."""
+    freed: trio.Event = field(default_factory=trio.Event)
 
 
 class UniqueKeyManager:
-    """Verifies, renews and releases the keys of the unique tasks in one worker."""
+    """Verifies, renews and releases the keys of the unique tasks in one worker.
+
+    background: runs what keeps a key. It must not delay the worker's shutdown.
+    """
 
     def __init__(
         self,
+        worker: WorkerState,
         transport: AsyncTransport,
-        held_messages: HeldMessages,
-        nursery: trio.Nursery,
+        background: trio.Nursery,
         ownership: TaskOwnership,
     ) -> None:
+        self._app = worker.app
         self._transport = transport
-        self._held_messages = held_messages
+        self._held_messages = worker.held_messages
         self._ownership = ownership
-        self._nursery = nursery
+        self._background = background
+        self._lines = WeakValueDictionary[str, _Line]()
+        self._waiting_count = 0
 
     async def hold(self, proceed: Proceed, start: Start) -> TaskResult:
         """Keep a call's key while the call waits and runs, or have it freed just before the run."""
         attempt = start.attempt
-        if attempt.task.unique_until == "start":
+        task = attempt.task
+        request = attempt.request
+        if task.unique_until == "start":
             start.last_steps += (self._release_before_start,)
             return await proceed(start)
-        renewal = None if attempt.facts.acks_late else trio.CancelScope()
+        if KEY_HEADER not in request.headers:  # its caller didn't know of the option
+            call = request.args, request.kwargs
+            try:
+                request.headers.update(key_headers(task, task.name, call, {}, request.headers))
+            except Exception as error:  # noqa: BLE001 - it fails the call
+                text = f"cannot compute the unique key of the task {task.name}: "
+                return TaskResult(states.FAILURE, InvalidTaskError(text + repr(printable(error))))
+            if KEY_HEADER not in request.headers:
+                return await proceed(start)
+        renewal = trio.CancelScope()
         try:
-            await self._acquire(attempt.request, renewal)
+            await self._acquire(attempt, renewal)
             return await proceed(start)
         finally:
-            if renewal is not None:
-                renewal.cancel()
+            renewal.cancel()
 
-    async def _acquire(self, request: Request, renewal: trio.CancelScope | None) -> None:
-        """Make sure that a task holds its key before it runs.
+    async def _acquire(self, attempt: Attempt, renewal: trio.CancelScope) -> None:
+        """Make sure that a task holds its key before it runs, and keep the key alive.
 
-        If its caller died or the key expired, another task may hold the key. Then this waits for
-        that task to finish.
-
-        renewal: only for a task that isn't redelivered if this worker dies. Its key gets a short
-            time to live, which the worker keeps renewing until this scope is cancelled.
+        renewal: ends the renewals of the key's marker.
 
         Raises:
             RequeueMessage: the message must go back to the broker.
         """
+        request = attempt.request
         key = str(request.headers[KEY_HEADER])
-        wait_s = RETRY_DELAY_S
         try:
-            while (
-                holder := await self._transport.run_operation(
-                    lambda channel: acquire_key(channel, key, request.id)
-                )
-            ) is not None:
-                log.info(
-                    "task %s is waiting for task %s, which has the same unique key",
-                    request.id,
-                    holder,
-                )
-                await self._held_messages.hold_for(wait_s)
-                wait_s = min(2 * wait_s, RETRY_DELAY_MAX_S)
-            if renewal is not None:
+            if not await self._wait_for_key(attempt, key):
+                del request.headers[KEY_HEADER]
+                return
+            was_marked = True
+            ttl_ms = _key_ttl_ms(request)
+            if not attempt.facts.acks_late:  # it isn't redelivered if this worker dies
                 was_marked = await self._transport.channel.purge_queue(key) > 0
-                await self._mark(request, RENEWED_KEY_TTL_MS)
-                self._nursery.start_soon(
-                    partial(self._renew_periodically, key, request, renewal, was_marked=was_marked)
-                )
-            else:
-                await self._mark(request, _key_ttl_ms(request))
+                ttl_ms = RENEWED_KEY_TTL_MS
+            await self._mark(request, ttl_ms)
+            # Only the program's own `unique_for` may free a key while its task runs.
+            if not attempt.facts.acks_late or ttl_ms == DEFAULT_TTL_S * 1000:
+                renew = partial(self._renew_periodically, request, ttl_ms, was_marked=was_marked)
+                self._background.start_soon(renew, renewal)
+            if self._transport.connection.capabilities.is_leveret:
+                await self._start_announcing(attempt, key)
         except ClientError as error:
             log.warning(
                 "could not check whether task %s is a duplicate, so the task goes back to its "
@@ -115,6 +155,84 @@ class UniqueKeyManager:
                 error,
             )
             await self._held_messages.requeue_after(error, RETRY_DELAY_MAX_S)
+
+    async def _wait_for_key(self, attempt: Attempt, key: str) -> bool:
+        """Wait until no other call with this key can run. Return whether this one has the key."""
+        request = attempt.request
+        line = self._lines.setdefault(key, _Line())
+        if (holder := await self._try_key(line, key, request)) is None:
+            return True
+        is_ordered = bool(retry_headers(request))
+        if is_ordered and holder.place == _place_of(request) and not holder.has_ended:
+            return False  # the holder waits behind this call
+        log.info(
+            "task %s is waiting for task %s, which has the same unique key", request.id, holder.id
+        )
+        # The holder may need this call's place in their group.
+        must_leave = not is_ordered and (
+            "x-group-limit" in request.headers or self._waiting_count >= WAITING_CALLS_MAX
+        )
+        self._waiting_count += 1
+        try:
+            while True:
+                with trio.move_on_after(RETRY_DELAY_MAX_S if must_leave else inf):
+                    await self._held_messages.hold_until(partial(self._poll, line, key, request))
+                    return True
+                name = self._ownership.call_name(request, attempt.delivery)
+                if await postpone(
+                    self._transport, request, attempt.delivery, RETRY_DELAY_MAX_S, name=name
+                ):
+                    raise RequeueMessage
+        finally:
+            self._waiting_count -= 1
+
+    async def _poll(self, line: _Line, key: str, request: Request) -> None:
+        async with line.first:
+            for round_number in count(1):
+                line.freed = trio.Event()
+                if await self._try_key(line, key, request) is None:
+                    return
+                with trio.move_on_after(min(round_number * RETRY_DELAY_S / 4, RETRY_DELAY_MAX_S)):
+                    await line.freed.wait()
+
+    async def _try_key(self, line: _Line, key: str, request: Request) -> KeyHolder | None:
+        async with line.asking:
+            return await self._transport.run_operation(
+                lambda channel: acquire_key(channel, key, request.id)
+            )
+
+    async def _start_announcing(self, attempt: Attempt, key: str) -> None:
+        """Tell the key's queue that a call exists, even if its message is acknowledged or lost."""
+        ended = attempt.ended = trio.Event()
+        is_announced = trio.Event()
+
+        async def announce_until_end() -> None:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._announce, attempt, key, is_announced)
+                await ended.wait()
+                await abandoned.wait_for_return(attempt.request)
+                nursery.cancel_scope.cancel()
+
+        self._background.start_soon(announce_until_end)
+        if not attempt.facts.acks_late:
+            await is_announced.wait()
+
+    async def _announce(self, attempt: Attempt, key: str, is_announced: trio.Event) -> None:
+        if attempt.facts.acks_late:
+            await trio.sleep(ANNOUNCE_DELAY_S)
+        session = new_id()
+        digest = digest_of(attempt.request.id)
+        try:
+            with lookup_channel(self._transport) as channel:  # the announcement ends with it
+                for epoch in count(1):
+                    with cancel_on_interruption(self._transport):
+                        announce = Announce(key, session, epoch, digest)
+                        await lowlevel.request(channel, announce, Announced)
+                        is_announced.set()
+                        await trio.sleep_forever()
+        except ClientError as error:
+            log.info("could not announce the unique task %s: %s", attempt.request.id, error)
+            is_announced.set()
 
     async def _release_before_start(self, request: Request) -> None:
         """Free a call's key for good, so that a change during its run causes another run.
@@ -139,27 +257,28 @@ class UniqueKeyManager:
         # Without the header, no retry or replacement touches the key, which a newer call may hold.
         del request.headers[KEY_HEADER]
 
-    async def _mark(self, request: Request, ttl_ms: int) -> None:
-        marker = marker_batch(str(request.headers[KEY_HEADER]), request.id, ttl_ms)
+    async def _mark(self, request: Request, ttl_ms: int, place: CallPlace | None = None) -> None:
+        key = str(request.headers[KEY_HEADER])
+        marker = marker_batch(key, request.id, ttl_ms, place or _place_of(request))
         await self._transport.send(marker, owner=self._ownership.claim_for(request))
 
     async def _renew_periodically(
-        self, key: str, request: Request, scope: trio.CancelScope, *, was_marked: bool
+        self, request: Request, ttl_ms: int, scope: trio.CancelScope, *, was_marked: bool
     ) -> None:
+        key = str(request.headers[KEY_HEADER])
         with scope:
             if not was_marked:
                 await trio.sleep(LATE_MARKER_DELAY_S)
                 with suppress(ClientError):  # then the key lasts for `unique_for` after a crash
-                    await self._mark(request, RENEWED_KEY_TTL_MS)
+                    await self._mark(request, ttl_ms)
                     await self._transport.run_operation(
-                        lambda channel: remove_late_marker(
-                            channel, key, request.id, RENEWED_KEY_TTL_MS
-                        )
+                        lambda channel: remove_late_marker(channel, key, request.id, ttl_ms)
                     )
             while True:
-                await trio.sleep(RENEWED_KEY_TTL_MS / 3000)
+                with cancel_on_interruption(self._transport):  # the marker may expire meanwhile
+                    await trio.sleep(ttl_ms / 3000)
                 try:
-                    await self._mark(request, RENEWED_KEY_TTL_MS)
+                    await self._mark(request, ttl_ms)
                 except ClientError as error:
                     log.info(
                         "could not renew the lock of the unique task %s; trying again. Reason: %s",
@@ -169,45 +288,82 @@ class UniqueKeyManager:
 
     async def on_result(self, request: Request, result: TaskResult) -> None:
         """Release a task's key, or keep it for a retry, a requeue or a replacement."""
-        if result.state == REPLACED and result.value.sig.subtask_type is None:
-            return  # the replacement inherits the key
-        if result.state == states.RETRY:
+        if result.state == REPLACED and inherits_key(self._app, request, result.value.sig):
+            await self._keep_for_next_message(request, 0.0, may_move=True)
+        elif result.state == states.RETRY:
             eta = getattr(result.value.sig, "eta", None)  # a task may raise `Retry` itself
             delay_s = 0.0 if eta is None else (eta - clock.now()).total_seconds()
-            ttl_ms = _key_ttl_ms(request) + max(int(delay_s * 1000), 0)
-            try:
-                await self._mark(request, ttl_ms)
-            except ClientError as error:
-                log.info(
-                    "a duplicate of task %s might run, because the worker could not renew the "
-                    "task's lock. Reason: %s",
-                    request.id,
-                    error,
-                )
+            options = result.value.options
+            may_move = bool(options.get("queue") or options.get("exchange"))
+            await self._keep_for_next_message(request, delay_s, may_move=may_move)
         elif not (result.state == states.REJECTED and result.value.requeue):
             await self.release(request)
 
+    async def _keep_for_next_message(
+        self, request: Request, delay_s: float, *, may_move: bool
+    ) -> None:
+        ttl_ms = _key_ttl_ms(request) + max(int(delay_s * 1000), 0)
+        try:
+            if may_move:  # the present markers name the present queue
+                await self._remove_markers(request)
+            await self._mark(request, ttl_ms, CallPlace(ANY_QUEUE) if may_move else None)
+        except ClientError as error:
+            log.info(
+                "a duplicate of task %s might run, because the worker could not renew the "
+                "task's lock. Reason: %s",
+                request.id,
+                error,
+            )
+
+    async def _remove_markers(self, request: Request) -> None:
+        await self._ownership.confirm(request)
+        await self._transport.channel.purge_queue(str(request.headers[KEY_HEADER]))
+
     async def release(self, request: Request) -> None:
-        """Release a task's key, if it has one.
+        """Release a task's key, if it has one, as soon as its function isn't running.
 
         Raises:
             OwnershipLost: another worker runs the task, and so holds the key.
         """
-        if KEY_HEADER in request.headers:
-            key = str(request.headers[KEY_HEADER])
-            try:
+        if KEY_HEADER not in request.headers:
+            return
+        key = str(request.headers[KEY_HEADER])
+        try:
+            if abandoned.is_running(request):
+                await self._remove_markers(request)
+                self._background.start_soon(self._release_after_return, request, key)
+            else:
                 await self._ownership.run_as_owner(
                     request, lambda channel: release_key(channel, key, request.id)
                 )
-            except OwnershipLost:
-                raise
-            except ClientError as error:
-                log.warning(
-                    "could not release the lock of the unique task %s, so duplicates are skipped "
-                    "until the lock expires. Reason: %s",
-                    request.id,
-                    error,
-                )
+                self._wake_line(key)
+        except OwnershipLost:
+            raise
+        except ClientError as error:
+            log.warning("could not release the lock of the unique task %s: %s", request.id, error)
+
+    async def _release_after_return(self, request: Request, key: str) -> None:
+        """Let new calls with the key be sent, but not start while an abandoned function runs."""
+        place = _place_of(request)
+        while abandoned.is_running(request):
+            marker = marker_batch(key, request.id, RENEWED_KEY_TTL_MS, place, has_ended=True)
+            with suppress(ClientError):
+                await self._transport.send(marker)
+            with trio.move_on_after(RENEWED_KEY_TTL_MS / 3000):
+                await abandoned.wait_for_return(request)
+        with suppress(ClientError):  # then the next call finds that this one is gone
+            await self._transport.run_operation(
+                lambda channel: release_key(channel, key, request.id)
+            )
+        self._wake_line(key)
+
+    def _wake_line(self, key: str) -> None:
+        if (line := self._lines.get(key)) is not None:
+            line.freed.set()
+
+
+def _place_of(request: Request) -> CallPlace:
+    return CallPlace(request.delivery_info["queue"], str(request.headers.get(GROUP_HEADER, "")))
 
 
 def _key_ttl_ms(request: Request) -> int:

@@ -1,0 +1,32 @@
+"""Checks the requests about waiting calls, and passes them to the node's operations."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from leveret.actors.eager import require_task
+from leveret.extensions import waiting_calls
+
+from .names import check_permission
+from .requests import sync_catalog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.broker.channels.state import ChannelState
+
+
+async def handle_request(
+    channel: ChannelState, request: waiting_calls.Request
+) -> Callable[[], waiting_calls.Reply]:
+    """Serve a user who may delete the key, or read the queue."""
+    await require_task()
+    if isinstance(request, waiting_calls.CheckKey):
+        await check_permission(channel, "queue", request.key, "configure")
+    else:
+        await check_permission(channel, "queue", request.queue, "read")
+    await sync_catalog(channel)
+    serve = channel.services.serve_waiting_calls
+    assert serve is not None, "the node sets it before it accepts clients"
+    reply = await serve(channel.vhost, request)
+    return lambda: reply

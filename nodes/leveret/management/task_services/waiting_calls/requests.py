@@ -1,0 +1,42 @@
+"""Passes each request about waiting calls to its operation, and repeats it through an election."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from leveret.amqp import errors
+from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
+from leveret.extensions import waiting_calls
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.queues.leaders import LeaderTooOld
+from leveret.management.operations.table import OperationError
+
+from .keys import check_key
+from .ungrouped import order_ungrouped
+
+RETRY_DELAY_S: Final = 0.1
+
+
+async def serve_waiting_calls(
+    context: NodeContext, vhost: str, request: waiting_calls.Request
+) -> waiting_calls.Reply:
+    """Answer a client.
+
+    Raises:
+        AmqpError: 406 if a queue's leader lacks the request, 404 if it gives no answer.
+    """
+    reason = "a majority of the nodes is down or not reachable"
+    with trio.move_on_after(REQUEST_TIMEOUT_S):
+        while True:
+            try:
+                if isinstance(request, waiting_calls.CheckKey):
+                    return await check_key(context, vhost, request)
+                return await order_ungrouped(context, vhost, request)
+            except LeaderTooOld as error:
+                raise errors.precondition_failed(error.text) from None
+            except OperationError as error:
+                reason = error.text
+            await trio.sleep(RETRY_DELAY_S)
+    raise errors.not_found(f"cannot tell which calls are waiting: {reason}")
