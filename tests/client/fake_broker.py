@@ -303,6 +303,8 @@ class FakeConnection:
                 spec.ConnectionStart(
                     server_properties={
                         "product": "Fake",
+                        "broker_version": "2.0.0",
+                        "revocations": True,
                         "capabilities": capabilities,  # type: ignore[dict-item]
                         "cluster_addresses": list(self.cluster.announces),
                     },

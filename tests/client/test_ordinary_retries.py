@@ -8,7 +8,6 @@ import trio
 from leveret.client import Properties, PublishRefused, Retry, connect, outcomes
 from leveret.tasks import App
 from leveret.testing.tasks import worker
-from leveret.transport.formats import NEWEST_FORMAT, Format
 from tests.support.client.retries import (
     DEAD_LETTERS,
     SLOW_RETRY,
@@ -17,6 +16,7 @@ from tests.support.client.retries import (
     count,
 )
 from tests.support.http_api import managed
+from tests.support.like_rabbitmq import hide_extensions
 
 ORDERS = [{}, {"x-max-priority": 3}, {"x-group-by": "g"}]
 LIMITS_OF_TWO = [{"x-max-length": 2}, {"x-max-length-bytes": 2}]
@@ -65,12 +65,12 @@ async def restart(here):
     await trio.sleep(10)
 
 
-@pytest.mark.parametrize(("missing", "calls"), [("", 1), ("ORDINARY_RETRIES", 1), ("OUTCOMES", 6)])
+@pytest.mark.parametrize(("is_leveret", "calls"), [(True, 1), (False, 6)])
 async def test_restarts_of_a_consumer_use_up_no_attempts(
-    here, channel, monkeypatch, missing, calls
+    here, channel, monkeypatch, is_leveret, calls
 ):
-    if missing:
-        monkeypatch.setattr(Format, missing, NEWEST_FORMAT + 1)
+    if not is_leveret:
+        hide_extensions(monkeypatch)
     await channel.declare_queue("q")
     await publish(channel, "a")
     failed = 0

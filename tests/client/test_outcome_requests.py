@@ -9,26 +9,23 @@ import pytest
 import trio
 
 from leveret.client import ChannelClosed, Consumer, Properties, Retry, connect
-from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE, Answer
 from leveret.tasks import App
 from leveret.testing.disk import MemoryDisk
 from leveret.testing.tasks import worker
-from leveret.transport.formats import NEWEST_FORMAT, Format
 from tests.support.client.retries import DEAD_LETTERS, SLOW_RETRY, always_fail, consuming, count
 from tests.support.http_api import managed
+from tests.support.like_rabbitmq import hide_extensions
 
 JSON = Properties(content_type="application/json")
 
 
-@pytest.fixture(params=["current", "held format", "1.1.0", "like RabbitMQ"])
+@pytest.fixture(params=["Leveret", "like RabbitMQ"])
 def any_broker(request, monkeypatch):
-    if request.param == "held format":
-        monkeypatch.setattr(Format, "OUTCOMES", NEWEST_FORMAT + 1)
-    elif request.param != "current":
-        monkeypatch.setitem(CAPABILITIES, "outcomes", False)
-        monkeypatch.setitem(CAPABILITIES, "dead_letter_query", request.param == "1.1.0")
+    if request.param != "Leveret":
+        hide_extensions(monkeypatch)
+    return request.param
 
 
 @pytest.fixture
@@ -86,7 +83,7 @@ async def test_bad_messages_stop_no_consumer_during_an_alarm(
         handled.append(number)
 
     handled = []
-    if not CAPABILITIES["dead_letter_query"]:  # It is kept, and rejected just in case.
+    if any_broker != "Leveret":  # It is kept, and rejected just in case.
         leveret_drops.expect("rejected", "q")
     await channel.declare_queue("q")
     for body in [b"{"] * 3 + [b"%d" % number for number in range(20)]:
@@ -113,7 +110,7 @@ async def test_a_restricted_consumer_reaches_its_dead_letter_queue(
     await channel.declare_queue("q", arguments=DEAD_LETTERS)
     await channel.publish(b"", "q")
     url = await restricted_url(here, write)
-    keep_failed = CAPABILITIES["dead_letter_query"]
+    keep_failed = any_broker == "Leveret"
     async with consuming(url, handle, retry=Retry(2), keep_failed=keep_failed) as consumer:
         await trio.sleep(10)
 
@@ -263,8 +260,7 @@ async def test_a_retry_waits_in_its_queue_and_needs_no_permission(here, channel)
 
 
 async def test_a_restricted_worker_repeats_no_failed_task_on_rabbitmq(here, channel, monkeypatch):
-    for capability in "outcomes", "dead_letter_query":
-        monkeypatch.delitem(CAPABILITIES, capability)
+    hide_extensions(monkeypatch)
     url = await restricted_url(here, write=".*", configure="^(?!celery.failed)")
     app = App("shop", set_as_current=False)
     runs = []

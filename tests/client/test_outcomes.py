@@ -17,7 +17,6 @@ import trio
 from leveret import client
 from leveret.broker.queues.leader.consumer_timeouts import ConsumerTimeouts
 from leveret.client import Properties, Retry, blocking
-from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.tasks import App, FailedCalls
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -26,6 +25,7 @@ from leveret.testing.blocking import broker
 from leveret.testing.tasks import worker
 from tests.client import loops
 from tests.support import nodes
+from tests.support.like_rabbitmq import hide_extensions
 from tests.support.waiting import WITHIN_S, wait_until
 
 RETRY = Retry(attempts=3, delay_s=0.02)
@@ -497,8 +497,8 @@ def test_temporary_queues_share_one_queue_of_failures(service):
 
 @pytest.fixture
 def fallback_service(name, monkeypatch):
-    """A service whose broker has no outcomes, like version 1.1.0."""
-    monkeypatch.delitem(CAPABILITIES, "outcomes")
+    """A service whose broker has no outcomes, like RabbitMQ."""
+    hide_extensions(monkeypatch)
     with broker() as running, blocking.connect(running.url) as connection:
         yield Service(running.url, connection.channel(), name)
 

@@ -4,7 +4,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from leveret.broker.connections.server_info import ServerInfo
 from leveret.client import (
+    ConnectFailed,
     InvalidArgument,
     MessageTooLarge,
     Misuse,
@@ -164,3 +166,19 @@ async def test_what_streams_lack_is_refused(leveret_broker):
                 with pytest.raises(Misuse, match="a stream doesn't support"):
                     await call()
             assert await entry.ack()
+
+
+@pytest.mark.parametrize(
+    ("announced", "remedy"),
+    [
+        ({"broker_version": "1.4.0"}, "Upgrade the broker first"),
+        ({"broker_version": "1.5.0", "revocations": False}, "Upgrade and start all its nodes"),
+    ],
+)
+async def test_a_broker_without_all_extensions_is_refused(
+    leveret_broker, monkeypatch, announced, remedy
+):
+    own = ServerInfo.properties.fget
+    monkeypatch.setattr(ServerInfo, "properties", property(lambda info: own(info) | announced))
+    with pytest.raises(ConnectFailed, match=remedy):
+        await connect(leveret_broker.url).__aenter__()

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from leveret.broker.connections.server_info import ServerInfo
 from leveret.broker.queues.actions.action import NotLeader
 from leveret.broker.queues.actions.operator_actions import ExemptMessages
 from leveret.broker.queues.leader.outcomes import OutcomeHandler
@@ -19,6 +18,7 @@ from leveret.extensions.resumption import GRACE_S
 from leveret.testing import broker, cluster
 from leveret.testing.blocking import broker as blocking_broker
 from tests.support.client.links import Link
+from tests.support.like_rabbitmq import hide_extensions
 from tests.support.partitions import CLIENTS, Partitions
 from tests.support.waiting import wait_until
 
@@ -298,9 +298,7 @@ async def test_stored_acks_and_ended_sessions_are_forgotten(autojump_clock, monk
 
 async def test_messages_turn_stale_at_a_broker_that_cannot_resume(autojump_clock, monkeypatch):
     async with holding() as scene:
-        properties = ServerInfo.properties.fget
-        without = property(lambda info: properties(info) | {"resumable_consumers": False})
-        monkeypatch.setattr(ServerInfo, "properties", without)
+        hide_extensions(monkeypatch)
         await scene.rival.cancel()
         scene.link.cut()
         again = await anext(scene.deliveries)
@@ -368,12 +366,7 @@ def test_a_blocking_consumer_handles_each_message_once_through_a_restart():
         started.append(body)
         may_end.wait()
 
-    def can_resume():
-        with blocking.connect(node.url) as probe:
-            return probe.capabilities.resumable_consumers
-
     with blocking_broker() as node:
-        wait_until(can_resume)
         with blocking.connect(node.url) as connection, connection.channel() as channel:
             channel.declare_queue("jobs")
             for body in b"1", b"2":

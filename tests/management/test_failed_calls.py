@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from leveret.client import connect
-from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.tasks import App, chord
 from leveret.tasks.exceptions import NotRegistered
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
+from tests.support.like_rabbitmq import hide_extensions
 from tests.support.management.failed_calls import CALLS, KEPT, Mailer, add_user, change_all
 from tests.support.management.workflows import shop_on
 
@@ -148,8 +148,7 @@ async def test_a_worker_that_may_not_keep_calls_goes_on(autojump_clock, caplog, 
 async def test_a_restricted_worker_drops_no_unreadable_call_on_rabbitmq(
     autojump_clock, monkeypatch
 ) -> None:
-    for capability in "outcomes", "dead_letter_query":
-        monkeypatch.setitem(CAPABILITIES, capability, value=False)
+    hide_extensions(monkeypatch)
     async with managed() as here, worker(Mailer().app, here.cluster.url):
         await here.api.call(
             "PUT", "/api/permissions/%2F/guest", {"configure": "", "write": ".*", "read": ".*"}

@@ -13,7 +13,6 @@ from leveret.management.operations import task_queues
 from leveret.management.operations.queues import contents
 from leveret.management.operations.sampling import queue_history
 from leveret.management.operations.workflows import runs, waiting
-from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.tasks import App
 from leveret.testing.tasks import worker
 from tests.support.http_api import Api, managed
@@ -163,11 +162,8 @@ async def test_repeated_steps_are_counted_and_a_list_reads_each_record_once(monk
     assert (31, 1) == (len(whole["events"]), len(grouped["events"]))
 
 
-@pytest.mark.parametrize(("acks_late", "is_old"), [(True, False), (False, False), (False, True)])
-async def test_the_chart_counts_calls_and_steps_but_no_purge(
-    monkeypatch, acks_late, is_old
-) -> None:
-    monkeypatch.setitem(CAPABILITIES, "failures_after_ack", not is_old)
+@pytest.mark.parametrize("acks_late", [True, False])
+async def test_the_chart_counts_calls_and_steps_but_no_purge(acks_late) -> None:
     app = studio(task_acks_late=acks_late)
     async with managed() as here:
         assert {} == await rows_of(here.api)
@@ -182,9 +178,8 @@ async def test_the_chart_counts_calls_and_steps_but_no_purge(
             await trio.sleep(10)
             seen = await here.api.get(QUEUES)
 
-    failed = 0 if is_old else 2
-    assert (6, failed) == (round(5 * sum(seen["finished"])), round(5 * sum(seen["failed"])))
-    assert [(6, failed), (0, 0)] == [(row["finished"], row["failed"]) for row in seen["queues"]]
+    assert (6, 2) == (round(5 * sum(seen["finished"])), round(5 * sum(seen["failed"])))
+    assert [(6, 2), (0, 0)] == [(row["finished"], row["failed"]) for row in seen["queues"]]
 
 
 async def test_a_new_queue_counts_its_first_calls_and_an_idle_one_keeps_no_samples(

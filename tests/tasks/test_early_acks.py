@@ -7,7 +7,7 @@ import trio
 
 from leveret.actors import Latch
 from leveret.client import Channel
-from leveret.protocols.amqp091 import confirmed_acks, handshake
+from leveret.protocols.amqp091 import confirmed_acks
 from leveret.tasks import App
 from leveret.tasks.config import dialects
 from leveret.tasks.config.settings import DEFAULTS
@@ -15,6 +15,7 @@ from leveret.tasks.worker.early_acks import COLLECT_S, EarlyAckBatcher
 from leveret.tasks.worker.pools import ExecutionPools
 from leveret.testing import broker, cluster
 from leveret.testing.tasks import worker
+from tests.support.like_rabbitmq import hide_extensions
 
 
 def farm(starts, *, seconds, on_start=lambda: None, acks_late=False):
@@ -137,7 +138,7 @@ async def test_tasks_that_start_together_share_a_request(autojump_clock, monkeyp
         confirmed_acks, "_parse_delivery_tags", lambda method: requests.append(1) or tags_of(method)
     )
     if not is_leveret:
-        monkeypatch.delitem(handshake.CAPABILITIES, "confirmed_acks")
+        hide_extensions(monkeypatch)
     app = farm(starts, seconds=10)
     async with broker() as node, worker(app, node.url, concurrency=50):
         await call(app, 500)

@@ -21,7 +21,6 @@ from leveret.broker.queues import protocol
 from leveret.client import connect
 from leveret.extensions import liveness
 from leveret.extensions.liveness import TAKEOVER_S, LossDetector
-from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.tasks import App
 from leveret.testing.network import MemorySocket
 from leveret.testing.tasks import worker
@@ -241,18 +240,14 @@ async def test_a_worker_is_not_silent_while_its_node_does_not_read(open_farm, mo
         assert ([], ("plain",)) == (marks, farm.work_of("standby"))
 
 
-@pytest.mark.parametrize(("is_old_node", "count"), [(False, 10), (True, 0)])
-async def test_an_idle_worker_sends_a_heartbeat_each_second(
-    open_farm, monkeypatch, is_old_node, count
-):
-    monkeypatch.setitem(CAPABILITIES, liveness.KEEP_ALIVES, not is_old_node)
+async def test_an_idle_worker_sends_a_heartbeat_each_second(open_farm):
     async with open_farm() as farm:
         await farm.start_spot()
         await trio.sleep(2)
         farm.machine.sent.clear()
         await trio.sleep(10)
 
-        assert [HEARTBEAT] * count == farm.machine.sent
+        assert [HEARTBEAT] * 10 == farm.machine.sent
 
 
 @pytest.mark.parametrize(("resumable", "count"), [(True, 1), (False, 0)])

@@ -8,7 +8,6 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.client import connect
-from leveret.protocols.amqp091 import handshake
 from leveret.tasks import Queue, states
 from leveret.tasks.endpoint import shared_loop
 from leveret.tasks.execution.runner import run_with_time_limits
@@ -17,6 +16,7 @@ from leveret.tasks.worker import stalls
 from leveret.tasks.worker.control import COMMANDS, NO_REPLY
 from leveret.testing import broker
 from leveret.testing.tasks import worker
+from tests.support.like_rabbitmq import hide_extensions
 
 
 async def until(condition):
@@ -92,7 +92,7 @@ async def test_released_tasks_do_not_count_against_the_delivery_limit(
     app, autojump_clock, monkeypatch, can_release
 ):
     if not can_release:
-        monkeypatch.delitem(handshake.CAPABILITIES, "release")
+        hide_extensions(monkeypatch)
     arguments = {"x-queue-type": "quorum", "x-delivery-limit": 0}
     app.conf.task_queues = [Queue("celery", queue_arguments=arguments)]
     runs = []

@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from leveret.client import connect, outcomes
-from leveret.protocols.amqp091 import handshake
 from leveret.tasks import Exchange, Queue, signals
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
+from tests.support.like_rabbitmq import hide_extensions
 
 
 def add_flaky(app, *, failures=2, change=lambda _: {}, countdown=1, **options):
@@ -165,7 +165,7 @@ async def test_a_second_copy_of_a_call_is_skipped_while_its_retry_waits(
 
 
 async def test_a_retry_is_published_if_the_broker_has_no_outcomes(app, autojump_clock, monkeypatch):
-    monkeypatch.setitem(handshake.CAPABILITIES, "outcomes", value=False)
+    hide_extensions(monkeypatch)
     flaky, _ = add_flaky(app)
     async with managed() as here, worker(app, here.cluster.url):
         assert [1] == await (await flaky.send([1]))

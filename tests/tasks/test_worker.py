@@ -21,6 +21,7 @@ from leveret.tasks.routing import Queue
 from leveret.tasks.worker.control import COMMANDS
 from leveret.testing import broker
 from leveret.testing.tasks import worker
+from tests.support.like_rabbitmq import hide_extensions
 from tests.support.waiting import WITHIN_S
 from tests.tasks.clocks import at_real_speed
 
@@ -386,7 +387,7 @@ async def test_delayed_tasks_block_no_others_on_a_broker_without_delays(
     async def note(what):
         ran.append(what)
 
-    monkeypatch.setattr("leveret.client.capabilities.Capabilities.is_leveret", False)
+    hide_extensions(monkeypatch)
     async with leveret_worker(app, concurrency=1) as worker:
         for _ in range(3):
             await as_celery_calls(worker, note.s("late"), countdown=3600)

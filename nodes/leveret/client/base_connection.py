@@ -116,13 +116,13 @@ class BaseConnection:
 
     @property
     def supports_stream_keys(self) -> bool:
-        """Whether the broker could read streams by key when this connection was opened."""
-        return self.capabilities.stream_keys
+        """Whether the broker can read streams by key. RabbitMQ can't."""
+        return self.capabilities.is_leveret
 
     @property
     def supports_owners(self) -> bool:
-        """Whether the broker knew owners and claims when this connection was opened."""
-        return self.capabilities.owners
+        """Whether the broker knows owners and claims. RabbitMQ doesn't."""
+        return self.capabilities.is_leveret
 
     @property
     def addresses(self) -> list[str]:

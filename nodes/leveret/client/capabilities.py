@@ -1,41 +1,64 @@
-"""The capabilities that a broker has announced."""
+"""What a broker can do: all of Leveret's extensions, or none of them."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
+from typing import Final
+
+from leveret.extensions.revocations import REVOCATIONS_PROPERTY
+
+from .errors import ConnectionLost
+
+OLDEST_BROKER: Final = (1, 5)
+"""The oldest release of Leveret that the client works with."""
 
 
 @dataclass(frozen=True)
 class Capabilities:
-    """The broker's extensions. Each field has the name under which the broker announces it."""
+    """What the broker announced at the last login."""
 
-    confirmed_acks: bool = False
-    dead_letter_query: bool = False
+    is_leveret: bool = False
+    """Whether the broker has Leveret's extensions."""
     direct_reply_to: bool = False
-    outcomes: bool = False
-    owners: bool = False
-    publisher_deduplication: bool = False
-    publisher_renumbering: bool = False
-    quick_heartbeats: bool = False
-    release: bool = False
-    stream_keys: bool = False
-    system_queues: bool = False
-    resumable_consumers: bool = False
-    key_watches: bool = False
-    run_states: bool = False
-    revocations: bool = False
-    failures_after_ack: bool = False
-    keep_alives: bool = False
 
     @property
-    def is_leveret(self) -> bool:
-        """Whether the broker has what all versions of Leveret have, such as `x-delay`."""
-        return self.publisher_deduplication
+    def _has_extension(self) -> bool:
+        return self.is_leveret
+
+    # A program may ask for an extension by the name under which the broker announces it.
+    confirmed_acks = key_watches = outcomes = owners = publisher_deduplication = _has_extension
+    quick_heartbeats = resumable_consumers = stream_keys = system_queues = _has_extension
+    revocations = _has_extension
 
 
 def read_capabilities(server_properties: Mapping[str, object]) -> Capabilities:
-    """Read connection.start. Capabilities that depend on the format are separate properties."""
+    """Read the server properties of connection.start.
+
+    Raises:
+        ConnectionLost: the node lacks some of Leveret's extensions. Another node may have them, or
+            this one after its upgrade.
+    """
     table = server_properties.get("capabilities")
-    announced = {**server_properties, **(table if isinstance(table, dict) else {})}
-    return Capabilities(*(announced.get(one.name) is True for one in fields(Capabilities)))
+    announced = table if isinstance(table, dict) else {}
+    is_leveret = announced.get("publisher_deduplication") is True
+    if is_leveret:
+        _check_supported(server_properties)
+    return Capabilities(is_leveret, announced.get("direct_reply_to") is True)
+
+
+def _check_supported(server_properties: Mapping[str, object]) -> None:
+    version = str(server_properties.get("broker_version", "of an unknown version"))
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < OLDEST_BROKER:
+        oldest = ".".join(map(str, OLDEST_BROKER))
+        raise ConnectionLost(
+            f"the broker is Leveret {version}, but this client needs at least {oldest}. Upgrade "
+            "the broker first"
+        )
+    # A node announces the extensions of its cluster's data format, and this is the last of them.
+    if server_properties.get(REVOCATIONS_PROPERTY) is not True:
+        raise ConnectionLost(
+            "the broker's cluster uses a data format that is too old for this client. Upgrade and "
+            "start all its nodes, and release any hold on the format"
+        )

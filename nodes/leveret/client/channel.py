@@ -616,7 +616,7 @@ class Channel(ChannelDeclarations):
             [True]
         """
         core = self._core
-        is_supported = self._connection.capabilities.confirmed_acks
+        is_supported = self._connection.capabilities.is_leveret
         results: dict[int, bool | None] = {}
         for start in range(0, len(messages), confirmed_acks.TAGS_PER_REQUEST_MAX):
             batch = messages[start : start + confirmed_acks.TAGS_PER_REQUEST_MAX]
@@ -690,7 +690,7 @@ class Channel(ChannelDeclarations):
             _session_of(publisher.delivery)
         elif not self._connection.supports_owners and not (publisher and is_nameless(publisher)):
             raise Misuse(
-                "this broker has no owners: it is RabbitMQ, or not all nodes are upgraded. Check "
+                "this broker has no owners, because it isn't Leveret. Check "
                 "connection.supports_owners first"
             )
 
@@ -731,7 +731,7 @@ class Channel(ChannelDeclarations):
             >>> trio.run(main)
             b'4'
         """
-        stream_keys.check_supported(self._connection._core.server_properties)
+        stream_keys.check_supported(self._connection.capabilities)
         arguments = stream_keys.key_arguments(keys, prefix, headers, newest=newest)
         found: list[Message] = []
         async with self.consume(
@@ -763,7 +763,7 @@ class Channel(ChannelDeclarations):
             >>> trio.run(main)
             []
         """
-        stream_keys.check_supported(self._connection._core.server_properties)
+        stream_keys.check_supported(self._connection.capabilities)
         properties = stream_keys.tombstone_properties(key)
         await self.publish(
             b"", declared_name(stream), properties=properties, mandatory=self._confirms

@@ -1,4 +1,4 @@
-"""Imitates outcomes where the broker has none: on RabbitMQ, on older nodes, and for streams.
+"""Imitates outcomes where the broker has none: on RabbitMQ, and for streams.
 
 A message that waits for its retry stays unacknowledged, so its ordered group waits too. Where that
 does harm, a copy at the end of its queue replaces it. A failed message is kept by publishing a
@@ -208,7 +208,7 @@ async def is_dead_lettered(channel: AnyChannel, queue: str, message: BaseMessage
 
 async def _ask_about(channel: AnyChannel, message: BaseMessage, key: str) -> tuple[int, int] | None:
     """Return the two counts that answer `DEAD_LETTER_QUERY`, or None if the broker lacks it."""
-    if not (channel._connection.capabilities.dead_letter_query and message.delivery_tag):
+    if not (channel._connection.capabilities.is_leveret and message.delivery_tag):
         return None
     query = {"x-delivery-tag": message.delivery_tag, "x-routing-key": key}
     reply = await completed(channel.declare_queue(DEAD_LETTER_QUERY, passive=True, arguments=query))

@@ -61,11 +61,6 @@ def capabilities_of(channel: Channel | blocking.Channel) -> Capabilities:
     return channel._connection.capabilities
 
 
-def has_server_property(channel: Channel | blocking.Channel, name: str) -> bool:
-    """Return whether the channel's broker has announced a property, with whatever value."""
-    return name in channel._connection.server_properties
-
-
 def payload_max(channel: Channel | blocking.Channel) -> int:
     """Return the size limit of a frame's payload."""
     return channel._connection._core.wire.payload_max

@@ -64,7 +64,7 @@ class Message(DecodableMessage):
         """Give back a message that you haven't started to work on.
 
         It keeps its place, isn't marked as `redelivered`, and counts for neither a delivery limit
-        nor a delayed retry. On RabbitMQ and on older nodes, this is the same as `nack`.
+        nor a delayed retry. On RabbitMQ, this is the same as `nack`.
 
         Raises:
             AlreadySettled: the message was settled before.

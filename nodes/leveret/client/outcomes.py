@@ -120,9 +120,8 @@ def ack_as_failed(message: BaseMessage) -> bool:
 
 def report_failure(queue: str, message: BaseMessage) -> None:
     """Like `ack_as_failed`, for an acknowledged message. Only the Tasks page counts it."""
-    if message._settlements.wire.capabilities.failures_after_ack:
-        request = OutcomeRequest(message.delivery_tag, "reported", acknowledged_in=queue)
-        outcome_requests.send_after_ack(message, request)
+    request = OutcomeRequest(message.delivery_tag, "reported", acknowledged_in=queue)
+    outcome_requests.send_after_ack(message, request)
 
 
 def expire(message: BaseMessage) -> bool:

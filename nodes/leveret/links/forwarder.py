@@ -136,7 +136,7 @@ class Forwarder:
 
     def attach(self, connection: Connection, channel: ChannelCore) -> None:
         """Publish on this channel from now on. The previous channel must be closed."""
-        self._can_renumber = connection.capabilities.publisher_renumbering
+        self._can_renumber = connection.capabilities.is_leveret
         self._channel = channel
         self._next_number = None
         self._header_bytes_max = lowlevel.connection_core(connection).wire.payload_max

@@ -421,7 +421,7 @@ class Channel(ChannelDeclarations):
             ...     print(channel.read_keys("costs", "tea", newest=True)[0].body)
             b'4'
         """
-        stream_keys.check_supported(self._connection._core.server_properties)
+        stream_keys.check_supported(self._connection.capabilities)
         found: list[Message] = []
         with self.consume(
             stream,
@@ -450,7 +450,7 @@ class Channel(ChannelDeclarations):
             ...     print(channel.read_keys("costs", "tea"))
             []
         """
-        stream_keys.check_supported(self._connection._core.server_properties)
+        stream_keys.check_supported(self._connection.capabilities)
         properties = stream_keys.tombstone_properties(key)
         self.publish(
             b"", declared_name(stream), properties=properties, mandatory=self._core.confirms

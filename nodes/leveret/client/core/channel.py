@@ -29,7 +29,7 @@ from leveret.client.errors import (
     channel_error,
     copy_error,
 )
-from leveret.extensions.resumption import OFFER_MARK, TIMED_OUT
+from leveret.extensions.resumption import TIMED_OUT
 
 from .checks import check_publisher, encode_checked, headers_too_large, stream_misuse
 from .consumer import ChannelConsumers, ConsumerCore
@@ -144,7 +144,7 @@ class ChannelCore:
     def supported_arguments(self, arguments: Mapping[str, Value]) -> dict[str, Value]:
         """Return a copy of a queue's arguments, without those that would confuse the broker."""
         supported = dict(arguments)
-        if not self._wire.capabilities.system_queues:
+        if not self._wire.capabilities.is_leveret:
             supported.pop(SYSTEM_ARGUMENT, None)
         return supported
 
@@ -437,7 +437,7 @@ class ChannelCore:
     def set_publisher(self, name: str, first: int) -> None:
         """Number the following messages as those of this publisher, without waiting for a reply.
 
-        The broker must have all earlier messages, and the capability `publisher_renumbering`.
+        The broker must be Leveret, and have all earlier messages.
         """
         if name == self.publisher and first == self.confirm_window.next_sequence:
             return
@@ -662,8 +662,6 @@ class ChannelCore:
         """Handle the broker's basic.cancel, and return the affected consumer, if any."""
         if not method.nowait:
             self._wire.write(self.number, spec.BasicCancelOk(consumer_tag=method.consumer_tag))
-        if method.consumer_tag.endswith(OFFER_MARK):
-            self.consumers.on_session_offered(method.consumer_tag.removesuffix(OFFER_MARK))
         return self.consumers.active.get(method.consumer_tag.encode())
 
     def on_channel_close(self, close: spec.ChannelClose) -> None:

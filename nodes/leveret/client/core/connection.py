@@ -541,17 +541,21 @@ class ConnectionCore:
 
     def _on_start(self, start: spec.ConnectionStart, login: Login) -> None:
         self.server_properties = dict(start.server_properties)
-        self.wire.capabilities = known = read_capabilities(start.server_properties)
-        self.wire.broker_deduplicates = self.wire.is_robust and known.publisher_deduplication
+        try:
+            self.wire.capabilities = known = read_capabilities(start.server_properties)
+        except ConnectionLost as error:
+            self.wire.failure = error
+            return
+        self.wire.broker_deduplicates = self.wire.is_robust and known.is_leveret
         # Without another node to go to, waiting for this one is the quickest way back.
         nodes = start.server_properties.get("cluster_addresses")
         self._has_quick_heartbeats = (
-            known.quick_heartbeats
+            known.is_leveret
             and not login.is_heartbeat_chosen
             and (self._has_several_addresses or (isinstance(nodes, list) and len(nodes) > 1))
         )
         keep_alives = self.wire.keep_alives
-        keep_alives.is_offered = known.keep_alives and login.heartbeat_s > 0
+        keep_alives.is_offered = known.is_leveret and login.heartbeat_s > 0
         # A client that can't notice a cut itself would be back too late after a short one.
         notices_cuts = self._has_quick_heartbeats or liveness.HAS_TCP_INFO
         self._allows_quick_takeover = login.allows_quick_takeover and notices_cuts

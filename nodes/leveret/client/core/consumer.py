@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Final
@@ -26,7 +25,6 @@ from leveret.client.errors import (
 from leveret.extensions.liveness import KEEP_ALIVES_ARGUMENT
 from leveret.extensions.resumption import (
     ID_SEPARATOR,
-    OFFER_ARGUMENT,
     SESSION_ARGUMENT,
     SHARED_MARK,
 )
@@ -334,11 +332,6 @@ class ChannelConsumers:
         wire = self._settlements.wire
         if SESSION_ARGUMENT in arguments or KEEP_ALIVES_ARGUMENT in arguments:
             wire.keep_alives.start()
-        may_resume_later = (
-            wire.capabilities.is_leveret and not wire.capabilities.resumable_consumers
-        )
-        if consumer.is_resumable and wire.is_robust and may_resume_later:
-            arguments[OFFER_ARGUMENT] = True
         method = spec.BasicConsume(
             queue=consumer.queue,
             consumer_tag=consumer.tag,
@@ -373,22 +366,6 @@ class ChannelConsumers:
         self._send_call(MethodCall(method, spec.BasicConsumeOk, is_internal=True, on_done=on_done))
         if consumer.session is not None and consumer.session.epoch:
             consumer.session.resume()
-
-    def on_session_offered(self, tag: str) -> None:
-        """Start a consumer again with a session. It keeps the messages that it has."""
-        wire = self._settlements.wire
-        wire.capabilities = replace(wire.capabilities, resumable_consumers=True)
-        consumer = self.active.get(tag.encode())
-        if consumer is None or consumer.cancel_call or not self._settlements.can_resume:
-            return
-        epoch = self._settlements.epoch
-
-        def on_done(call: MethodCall) -> None:
-            if call.error is None and consumer.cancel_call is None:
-                self.resume(consumer, epoch)
-
-        cancel = spec.BasicCancel(consumer_tag=tag)
-        self._send_call(MethodCall(cancel, spec.BasicCancelOk, is_internal=True, on_done=on_done))
 
     def _choose_session(self, consumer: ConsumerCore) -> None:
         if consumer.session is None or not self.sessions.is_suspended(consumer.session):

@@ -127,7 +127,7 @@ class BaseMessage(Delivery):
     @property
     def can_release(self) -> bool:
         """Whether the broker takes a released message back without counting the delivery."""
-        return self._settlements.wire.capabilities.release
+        return self._settlements.wire.capabilities.is_leveret
 
     def _ack(self) -> bool:
         """Add an acknowledgement to the next batch.

@@ -92,7 +92,7 @@ def send_after_ack(message: BaseMessage, request: OutcomeRequest) -> None:
     method = spec.QueueDeclare(queue=OUTCOME_QUEUE, passive=True, nowait=True, arguments=arguments)
     with wire.lock, wire.guard:
         is_open = message.delivery_tag and not message._settlements.epoch.has_ended
-        if is_open and wire.capabilities.outcomes and len(method.encode()) <= wire.payload_max:
+        if is_open and wire.capabilities.is_leveret and len(method.encode()) <= wire.payload_max:
             wire.write(message.channel, method)
 
 
@@ -105,7 +105,7 @@ def _method(request: OutcomeRequest, tag: int, *, nowait: bool = False) -> spec.
 def _can_send(message: BaseMessage, method: spec.QueueDeclare) -> bool:
     settlements = message._settlements
     return (
-        settlements.wire.capabilities.outcomes
+        settlements.wire.capabilities.is_leveret
         and not message.is_stale
         and (message.is_suspended or not settlements.epoch.is_settled(message.delivery_tag))
         and len(method.encode()) <= settlements.wire.payload_max

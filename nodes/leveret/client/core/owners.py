@@ -95,7 +95,7 @@ def can_check(owner: Owner, capabilities: Capabilities) -> bool:
     if isinstance(owner, Holder):
         # Otherwise the holder's own ack would make the broker refuse the message.
         return not owner.delivery.is_settled or owner.delivery._is_dropped
-    return capabilities.owners or not is_nameless(owner)
+    return capabilities.is_leveret or not is_nameless(owner)
 
 
 def to_wire(owner: Owner) -> list[Value]:

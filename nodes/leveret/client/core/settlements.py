@@ -206,7 +206,7 @@ class Settlements:
     @property
     def can_resume(self) -> bool:
         """Whether this channel's deliveries can outlive its connection."""
-        is_supported = self.wire.is_robust and self.wire.capabilities.resumable_consumers
+        is_supported = self.wire.is_robust and self.wire.capabilities.is_leveret
         return is_supported and not self._transaction.is_enabled
 
     @property
@@ -265,7 +265,7 @@ class Settlements:
         if self.epoch.is_settled(tag):
             return
         method: Method
-        if release and self.wire.capabilities.release:
+        if release and self.wire.capabilities.is_leveret:
             kind = spec.BasicNack if release == "marked" else spec.BasicReject
             method = kind(delivery_tag=tag | spec.RELEASE_BIT, requeue=True)
         elif not refuse:

@@ -7,17 +7,17 @@ from typing import Final
 
 from leveret.amqp import Properties
 from leveret.amqp.fields import Table, Value
+from leveret.client.capabilities import Capabilities
 from leveret.client.errors import Misuse
 
-SERVER_PROPERTY: Final = "stream_keys"
 READ_PREFETCH: Final = 1_000
 
 
-def check_supported(server_properties: Mapping[str, object]) -> None:
+def check_supported(capabilities: Capabilities) -> None:
     """Raise `Misuse` if the broker would ignore key arguments and tombstones."""
-    if SERVER_PROPERTY not in server_properties:
+    if not capabilities.is_leveret:
         raise Misuse(
-            "this broker can't use a stream by key: it is RabbitMQ or an older version of Leveret. "
+            "this broker can't use a stream by key, because it isn't Leveret. "
             "Check connection.supports_stream_keys first"
         )
 

@@ -219,7 +219,7 @@ class AsyncTransport:
     async def _publish_numbered(
         self, publisher: tuple[str, int], batch: OutgoingBatch
     ) -> list[ClientError | None]:
-        if not self.connection.capabilities.publisher_renumbering:
+        if not self.connection.capabilities.is_leveret:
             return await self._publish(self.channel, None, batch)
         if self._numbered_channels:
             channel = self._numbered_channels.pop()

@@ -382,7 +382,7 @@ class BlockingTransport(Transport):
         self._ensure_channel()
         connection = self._connection
         numbered = None
-        if publisher and connection and connection.capabilities.publisher_renumbering:
+        if publisher and connection and connection.capabilities.is_leveret:
             numbered = partial(self._publish_numbered, connection, publisher)
         run_blocking(self._planner.send(batch, self._declare_for, self._publish_and_wait, numbered))
 

@@ -48,7 +48,7 @@ async def revoke(
 ) -> Revocation:
     """Revoke calls by their IDs or stamps. `Revoke` describes the options."""
     signal = signal[: revocations.SIGNAL_CHARS_MAX]
-    if not channel.capabilities.revocations:
+    if not channel.capabilities.is_leveret:
         if not is_relayed:
             await revocation_fallback.announce(channel, ids, stamps, signal)
         return Revocation(is_stored=False)
@@ -87,7 +87,7 @@ def _split_stamps(stamps: Mapping[str, object], bytes_max: int) -> Iterator[dict
 
 async def release(channel: OperationChannel, keys: Sequence[str]) -> None:
     """Free the unique keys and queue room of these calls, if they are revoked."""
-    if channel.capabilities.revocations:
+    if channel.capabilities.is_leveret:
         for part in split_keys(channel, keys):
             await channel.request(revocations.Release(part), revocations.Released)
 
