@@ -10,6 +10,7 @@ from pathlib import Path
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 PACKAGES = ("amqp", "cli/tasks", "client", "extensions", "task_protocol", "tasks")
+CLUSTER_PACKAGES = ("actors", "common")  # a worker is an actor
 # The parts of other packages that the task commands need.
 MODULES = (
     "__main__.py",
@@ -35,7 +36,8 @@ class ClientFiles(BuildHookInterface):
         nodes = Path(self.root).parent
         files = [nodes / "leveret" / module for module in MODULES]
         folders = [nodes / "leveret" / package for package in PACKAGES]
-        for folder in [*folders, nodes.parent / "cluster/leveret/actors"]:  # a worker is an actor
+        folders += [nodes.parent / "cluster/leveret" / package for package in CLUSTER_PACKAGES]
+        for folder in folders:
             for pattern in ("*.py", "*.pyi", "py.typed"):
                 files += folder.rglob(pattern)
         build_data["force_include"] = {

@@ -40,6 +40,7 @@ from chaos.model.steps import (
 from chaos.simulation.maintenance import move_leaders
 from chaos.simulation.world import SimulatedCluster, wait_until
 from leveret.amqp import Method, spec
+from leveret.common.backoff import Backoff
 from leveret.management.operations.queues import listing
 from leveret.management.operations.table import OperationError
 
@@ -307,7 +308,7 @@ class RaceRun(Run):
     async def _wait_until_empty(self) -> None:
         fewest = (math.inf, math.inf)
         progress_ms = now_ms()
-        pause_s = 0.2
+        pauses = Backoff(0.4, 5)
         while True:
             await self._wait_until_quiet()
             left = await self._stored_counts()
@@ -318,8 +319,7 @@ class RaceRun(Run):
                 fewest = left
                 progress_ms = now_ms()
             require(now_ms() < progress_ms + STALL_MS, f"messages stay forever: {left}")
-            pause_s = min(pause_s * 2, 5)
-            await trio.sleep(pause_s)
+            await trio.sleep(pauses.next())
 
     async def _stored_counts(self) -> tuple[int, int]:
         """Return the messages in all replicas, and the bytes in a transient queue."""

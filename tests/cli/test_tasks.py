@@ -60,9 +60,7 @@ def test_commands_start_inspect_control_and_stop_a_worker(farm):
         listed = run("inspect", "-A", "farm", "-t", 10, "-d", name(farm), "registered").output
         assert "farm.add" in listed
 
-        called = run(
-            "call", "-A", "farm", "farm.add", "-a", "\ufeff[2, 3]", "--wait"
-        ).output.split()
+        called = run("call", "-A", "farm", "farm.add", "-a", "[2, 3]", "--wait").output.split()
         failed = run("call", "-A", "farm", "farm.add", "-a", "[2]", "--wait")
 
         assert "the task failed: TypeError: " in failed.output

@@ -40,8 +40,6 @@ def of(**parts: object) -> tuple[list[AnyCommand], list[str]]:
         TEXT.encode("utf-16-le"),
         codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
         TEXT.replace("\n", "\r\n").encode(),
-        TEXT.replace("}]", "},\n]").encode(),
-        TEXT.replace("]}", "] , }").encode(),
     ],
 )
 def test_a_file_is_the_same_however_it_was_saved(octets: bytes) -> None:
@@ -52,6 +50,7 @@ def test_a_file_is_the_same_however_it_was_saved(octets: bytes) -> None:
     ("octets", "text"),
     [
         (TEXT.encode("latin-1"), r"line 1 is not UTF-8 \(byte 0xfc\); save the file as UTF-8"),
+        (b'{"vhosts": [],\n "queues": [],}', r"trailing comma in object \(line 2\)"),
         (b'{"vhosts": [],\n "queues" []}', r"expected ':' \(line 2\)"),
         (
             b'{"queues": [{"name": "q"}]}',

@@ -24,7 +24,7 @@ GAP = 8
 LINE = 14
 NODE = "#dcebf7"
 PROGRAM = "#fbead0"
-HELPERS = {"pytest_plugin"}
+HELPERS = {"common", "pytest_plugin"}
 """Packages of a few lines that would only take room."""
 UPWARD_IMPORTS = {"tasks": ["cli", "testing"]}
 """The imports by name that break the order of the layers. `tests/test_layout.py` checks them."""

@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from leveret.common.backoff import Backoff, doubled
+
 from .link_health import slow_limit_s
 from .wire import connect, describe_error
 
@@ -143,10 +145,9 @@ class Dialler:
 
     async def run_probes(self) -> None:
         """Send probes whenever a member has no link, until cancelled."""
-        interval_s, interval_max_s = PROBE_INTERVAL_RANGE_S
+        intervals = Backoff(*PROBE_INTERVAL_RANGE_S)
         while True:
-            await trio.sleep(interval_s)
-            interval_s = min(2 * interval_s, interval_max_s)
+            await trio.sleep(intervals.next())
             missing = sorted(self._members.keys() - self._links.keys())
             targets: dict[Address, NodeId | None] = {}
             if missing and self._seed is not None:
@@ -186,7 +187,7 @@ class Dialler:
                     await self._idle_tasks.park()
                 if trio.current_time() - since > config.retry_max_s:
                     failures = 0
-                delay = min(config.retry_max_s, config.retry_min_s * 2 ** min(failures, 16))
+                delay = doubled(config.retry_min_s, config.retry_max_s, failures)
                 failures += 1
                 with trio.CancelScope() as self._dial_scopes[node]:
                     await trio.sleep(self._rng.uniform(max(config.retry_min_s, delay / 2), delay))
@@ -253,7 +254,7 @@ class Dialler:
         is_relapse = now_s < since_s + duration_s + maximum_s
         self._relay_hold_periods[node] = (
             now_s,
-            min(2 * duration_s, maximum_s) if is_relapse else minimum_s,
+            doubled(duration_s, maximum_s) if is_relapse else minimum_s,
         )
 
     async def _dial_tunnel(self, tunnel: Tunnel) -> None:

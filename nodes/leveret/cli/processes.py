@@ -33,6 +33,7 @@ from leveret.cli.lifetime import stop_on_signals
 from leveret.cli.local.children import POLL_INTERVAL_S, ChildProcess, ProcessState, stop_children
 from leveret.cli.local.free_ports import bind_errno
 from leveret.cli.systemd import notify_systemd
+from leveret.common.backoff import doubled
 from leveret.management.operations.replies import ClusterStatus, NodeStatus
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.machine.folder import FolderUnusable, lock_folder, process_folder
@@ -195,7 +196,7 @@ class ProcessSupervisor:
         first_s, most_s = RESTART_DELAY_RANGE_S
         was_stable = child.up_since and child.down_since - child.up_since > BACKOFF_RESET_S
         child.restart_delay_s = (
-            first_s if was_stable else min(max(2 * child.restart_delay_s, first_s), most_s)
+            first_s if was_stable else max(doubled(child.restart_delay_s, most_s), first_s)
         )
         child.up_since = 0.0
         log.warning(

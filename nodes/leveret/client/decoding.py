@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any, TypeVar, overload
 
 from .core.message import BaseMessage
@@ -49,9 +48,9 @@ class Decoder:
         serializer = self._by_content_type.get(content_type) or self._closest(content_type)
         try:
             if serializer is JSON and ";" in content_type:
-                body = _to_utf8(body, content_type)
+                body = body.decode(_charset(content_type)).encode()
             value = serializer.decode(body)
-        except (TypeError, ValueError, RecursionError) as error:
+        except (LookupError, TypeError, ValueError, RecursionError) as error:
             raise Undecodable(
                 f"the body cannot be decoded with the content type {serializer.content_type}: "
                 f"{error}"
@@ -117,12 +116,5 @@ def _media_type(content_type: str) -> str:
     return content_type.partition(";")[0].strip().lower()
 
 
-def _to_utf8(body: bytes, content_type: str) -> bytes:
-    """Convert JSON from its declared charset, unless it is valid UTF-8, as it should be."""
-    try:
-        body.decode()
-    except UnicodeDecodeError:
-        charset = content_type.lower().partition("charset=")[2].partition(";")[0].strip('" ')
-        with suppress(LookupError):
-            return body.decode(charset).encode()
-    return body
+def _charset(content_type: str) -> str:
+    return content_type.lower().partition("charset=")[2].partition(";")[0].strip('" ') or "utf-8"

@@ -6,6 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from leveret.common.text_files import decode_text_file
+
 from .errors import InvalidUrl
 
 POLL_INTERVAL_S: Final = 1.0
@@ -28,9 +30,9 @@ class PasswordFile:
 
     def _read(self) -> str:
         try:
-            password = self._path.read_text("utf-8-sig").strip()
+            password = decode_text_file(self._path.read_bytes()).strip()
         except (OSError, ValueError) as error:
-            reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
+            reason = error.strerror if isinstance(error, OSError) else error
             raise InvalidUrl(f"password_file={self._path} cannot be read: {reason}") from None
         if not password:
             raise InvalidUrl(f"password_file={self._path} is empty")

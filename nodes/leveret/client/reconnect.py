@@ -6,6 +6,7 @@ import logging
 from random import Random
 from typing import Final
 
+from leveret.common.backoff import Backoff
 from leveret.extensions.resumption import RECONNECT_DELAY_MAX_S
 
 from .address import Address, ConnectionTarget, announced_addresses, merge_addresses
@@ -45,36 +46,6 @@ def log_connection_lost(address: Address, error: ClientError) -> None:
     log.warning("connection to %s lost: %s", address, error, extra=fields)
 
 
-class Backoff:
-    """Delays that double from `first_s` to `last_s`, with up to 50% subtracted as jitter.
-
-    Examples:
-        >>> from random import Random
-        >>> backoff = Backoff(Random(1), first_s=1, last_s=8)
-        >>> delays = [backoff.next() for _ in range(5)]
-        >>> all(top / 2 <= delay <= top for delay, top in zip(delays, [1, 2, 4, 8, 8]))
-        True
-    """
-
-    def __init__(
-        self, rng: Random, *, first_s: float = BACKOFF_MIN_S, last_s: float = BACKOFF_MAX_S
-    ) -> None:
-        self._rng = rng
-        self._initial_delay_s = first_s
-        self._delay_max_s = last_s
-        self._next_delay_s = first_s
-
-    def next(self) -> float:
-        """Return the next delay, in seconds."""
-        ceiling_s = self._next_delay_s
-        self._next_delay_s = min(self._next_delay_s * 2, self._delay_max_s)
-        return ceiling_s * (0.5 + self._rng.random() / 2)
-
-    def reset(self) -> None:
-        """Reset the delay to its initial value. Call this after a success."""
-        self._next_delay_s = self._initial_delay_s
-
-
 class ReconnectPolicy:
     """Chooses the address and the delay for each connection attempt.
 
@@ -107,7 +78,7 @@ class ReconnectPolicy:
         self._is_secure = target.tls is not None
         self._may_leak_password = target.may_leak_password
         self._give_up_after_s = give_up_after_s
-        self._backoff = Backoff(rng)
+        self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S, jitter=rng)
         self._connect_timeout_s = target.connect_timeout_s
         self._address: Address | None = None
         """The address of the latest attempt."""

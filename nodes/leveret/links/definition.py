@@ -201,7 +201,7 @@ def parse_upstream_set(value: object) -> list[tuple[str, dict[str, Any]]]:
 def parse_json(text: str) -> object:
     """Parse a parameter's value from JSON text, or raise `DefinitionError`."""
     try:
-        return json.loads(text.removeprefix("\ufeff"))
+        return json.loads(text)
     except (ValueError, RecursionError) as error:
         raise DefinitionError(f"the value is not valid JSON: {error}") from None
 

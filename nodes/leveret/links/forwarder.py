@@ -25,7 +25,7 @@ from leveret.client.errors import (
     PublishRefused,
     Unroutable,
 )
-from leveret.client.reconnect import Backoff
+from leveret.common.backoff import Backoff
 from leveret.processors.output_batch import SINGLE_OUTPUT_BLOCK_SIZE
 
 if TYPE_CHECKING:
@@ -110,8 +110,8 @@ class Forwarder:
         """The messages that the destination won't take. Later messages may overtake them."""
         self._is_suspect_in_flight = False
         self._paused_until_s = self._retry_at_s = 0.0
-        self._pauses = Backoff(rng, first_s=RETRY_DELAY_MIN_S, last_s=RETRY_DELAY_MAX_S)
-        self._retries = Backoff(rng, first_s=RETRY_DELAY_MIN_S, last_s=RETRY_DELAY_MAX_S)
+        self._pauses = Backoff(RETRY_DELAY_MIN_S, RETRY_DELAY_MAX_S, jitter=rng)
+        self._retries = Backoff(RETRY_DELAY_MIN_S, RETRY_DELAY_MAX_S, jitter=rng)
         self._channel: ChannelCore | None = None
         self._header_bytes_max = 0
         self._can_renumber = False

@@ -24,7 +24,8 @@ from leveret.catalog.catalog import CatalogError
 from leveret.client import Connection, lowlevel, sockets
 from leveret.client.errors import ClientError, NotFound
 from leveret.client.loops import current_loop
-from leveret.client.reconnect import FIRST_HURRIED_GREETING_S, SHORT_SESSION_S, Backoff
+from leveret.client.reconnect import FIRST_HURRIED_GREETING_S, SHORT_SESSION_S
+from leveret.common.backoff import Backoff
 
 from .forwarder import Forwarder, Output, Transfer
 from .local_connection import LocalAccess, LocalDialler
@@ -127,7 +128,7 @@ class Link:
         self._delay_s = definition.reconnect_delay
         self._rng = Random(services.random_bytes(8))  # noqa: S311 - for jitter
         self._delays = Backoff(
-            self._rng, first_s=self._delay_s, last_s=max(self._delay_s, RECONNECT_DELAY_MAX_S)
+            self._delay_s, max(self._delay_s, RECONNECT_DELAY_MAX_S), jitter=self._rng
         )
         self._lost_addresses: set[tuple[Address, ...]] = set()
         self._login_count = 0

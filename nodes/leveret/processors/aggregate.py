@@ -57,7 +57,6 @@ PARTS_HEADER: Final = "x-parts"
 """The header with the number of parts in a joined message."""
 INCOMPLETE_HEADER: Final = "x-incomplete"
 """The header that explains why a message was joined before all parts had arrived."""
-_BYTE_ORDER_MARKS: Final = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 
 
 class PartGroup:
@@ -475,9 +474,10 @@ class AggregateActor(ProcessorActor):
 
 def _part_as_json(part: InputMessage) -> bytes:
     body = part.record.body
-    if is_json(body) and not body.startswith(_BYTE_ORDER_MARKS):
-        return body
-    if (text := decode_text(body)) is None and part.body is None:
+    text = decode_text(body)
+    if text is not None and is_json(body):
+        return text.encode()
+    if text is None and part.body is None:
         raise ProcessingFailed(
             "cannot add the message to a JSON array, because the message's body is neither JSON "
             "nor text"

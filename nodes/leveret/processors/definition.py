@@ -352,7 +352,7 @@ def parse_definition(value: object) -> AnyDefinition:
     """
     if isinstance(value, str):
         try:
-            value = json.loads(value.removeprefix("\ufeff"))
+            value = json.loads(value)
         except (ValueError, RecursionError) as error:
             raise DefinitionError(f"the definition is not valid JSON: {error}") from None
     if not isinstance(value, dict):

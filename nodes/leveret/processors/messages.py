@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from functools import cached_property
 from typing import Any, Final, NamedTuple
@@ -245,9 +244,9 @@ def is_json(body: bytes) -> bool:
 
 
 def decode_text(body: bytes) -> str | None:
-    """Decode a body in any encoding that JSON allows, or return None if it isn't text."""
+    """Return a body as text, or None if it isn't UTF-8."""
     try:
-        return body.decode(json.detect_encoding(body)).removeprefix("\ufeff")
+        return body.decode("utf-8-sig")
     except UnicodeDecodeError:
         return None
 

@@ -24,6 +24,7 @@ from leveret.broker.queues.messages import (
     QueueFailed,
     QueueGone,
 )
+from leveret.common.backoff import doubled
 from leveret.consensus import Durability
 
 from .expressions import ExpressionError
@@ -344,7 +345,7 @@ class ProcessorActor(InProcessChannel):
 
     def _pause(self, destination: str) -> None:
         pause_s = self._pauses_s.get(destination, FIRST_PAUSE_S)
-        self._pauses_s[destination] = min(pause_s * 2, RETRY_DELAY_S)
+        self._pauses_s[destination] = doubled(pause_s, RETRY_DELAY_S)
         self._retry_later(_RetryPublish(destination), pause_s)
 
     def _send_batch(self, output: OutputBatch) -> None:

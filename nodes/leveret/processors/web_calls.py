@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import hmac
-import json
 import re
 from collections.abc import Sequence
 from functools import partial
@@ -15,6 +14,7 @@ import httpcore2 as http
 import trio
 
 from leveret.amqp.fields import Long
+from leveret.common.backoff import doubled
 
 from .allow_list_backend import AllowListBackend
 from .allowed_hosts import HostRefused
@@ -88,7 +88,7 @@ class WebResponse:
     def failure_headers(self) -> dict[str, Value]:
         """The headers for a failed message: this response's status and a body excerpt."""
         data = self.body[: 4 * RESPONSE_EXCERPT_LENGTH]  # may cut a character in two
-        text = data.decode(json.detect_encoding(data), errors="ignore")
+        text = data.decode("utf-8-sig", errors="ignore")
         beginning = text[:RESPONSE_EXCERPT_LENGTH]
         return {"x-processor-status": Long(self.status), "x-processor-answer": beginning}
 
@@ -246,7 +246,7 @@ class WebCaller:
                     if error.response is None:
                         raise ProcessingFailed(reason) from None
                     return error.response, reason
-                delay_s = definition.retry_delay_s * 2 ** min(failures - 1, 20)
+                delay_s = doubled(definition.retry_delay_s, RETRY_DELAY_MAX_S, failures - 1)
                 asked_s = 0.0 if error.response is None else error.response.retry_after_s
                 await trio.sleep(min(max(delay_s, asked_s), RETRY_DELAY_MAX_S))
 

@@ -10,7 +10,6 @@ covers the serialized body, so nothing is deserialized before it has been verifi
 from __future__ import annotations
 
 import binascii
-import codecs
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from pathlib import Path
@@ -23,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey, RSAPubl
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509 import Certificate, load_pem_x509_certificate
 
+from leveret.common.text_files import decode_text_file
 from leveret.task_protocol import clock
 
 from .config.configuration import Configuration
@@ -181,7 +181,9 @@ def register_auth_serializer(
 
 def _read_file(path: Path) -> bytes:
     try:
-        return path.read_bytes().removeprefix(codecs.BOM_UTF8)
+        return decode_text_file(path.read_bytes()).encode()
+    except ValueError:
+        raise ImproperlyConfigured(f"{path} is not text. Convert it to the PEM format") from None
     except OSError as error:
         raise ImproperlyConfigured(f"{path} cannot be read: {error.strerror}") from None
 

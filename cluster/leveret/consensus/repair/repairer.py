@@ -13,6 +13,7 @@ from typing import Final
 
 import trio
 
+from leveret.common.backoff import Backoff
 from leveret.consensus.group.group import Group
 from leveret.consensus.membership import Configuration
 from leveret.consensus.messages import FETCH_ENTRIES_MAX, FetchSnapshot, SnapshotChunk
@@ -110,7 +111,7 @@ class Repairer:
         Raises:
             CorruptJournal: a group needs an entry that only the recovery at startup can replace.
         """
-        pause_s = RETRY_DELAY_RANGE_S[0]
+        pauses = Backoff(*RETRY_DELAY_RANGE_S)
         while True:
             self._wake_event = trio.Event()
             for group_id in sorted(self._groups_with_damaged_snapshot):
@@ -123,13 +124,10 @@ class Repairer:
             if not self.damaged_count:
                 self._failed_attempts.clear()
                 self._bit_flip_tried_entries.clear()
-            with trio.move_on_after(pause_s if self.damaged_count else float("inf")):
+            with trio.move_on_after(pauses.next() if self.damaged_count else float("inf")):
                 await self._wake_event.wait()
-            pause_s = (
-                RETRY_DELAY_RANGE_S[0]
-                if self._wake_event.is_set()
-                else min(2 * pause_s, RETRY_DELAY_RANGE_S[1])
-            )
+            if self._wake_event.is_set():
+                pauses.reset()
 
     async def _repair_group(self, group: Group) -> None:
         group_log = group.member.log

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 
 import trio
 
+from leveret.common.backoff import doubled
 from leveret.consensus.config import LEADERSHIP_TRANSFER_LAG_MAX, ReplicasConfig
 from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.group.group import Group
@@ -189,7 +190,7 @@ class LeaderBalancer:
             minimum_s, maximum_s = SLOW_BACKOFF_RANGE_S
             is_relapse = now_s < self._slow_until_s + self._slow_backoff_s + maximum_s
             if is_relapse:
-                self._slow_backoff_s = min(max(2 * self._slow_backoff_s, minimum_s), maximum_s)
+                self._slow_backoff_s = max(doubled(self._slow_backoff_s, maximum_s), minimum_s)
             else:
                 self._slow_backoff_s = 0.0
             self._slow_since_s = now_s

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.broker.publishing.budget import IN_FLIGHT_BYTES_TOTAL
+from leveret.common.backoff import doubled
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -75,6 +76,6 @@ class SlowReaderMonitor:
                 self._close_connection()
                 return
             is_same = unsent_bytes == previous_unsent_bytes
-            interval_s = min(2 * interval_s, POLL_INTERVAL_MAX_S) if is_same else POLL_INTERVAL_S
+            interval_s = doubled(interval_s, POLL_INTERVAL_MAX_S) if is_same else POLL_INTERVAL_S
             sent_bytes = session.sent_bytes
             previous_unsent_bytes = unsent_bytes

@@ -114,7 +114,7 @@ class RemoteNode:
                 raise BadConfiguration(f"cannot read the token file: {reason}") from None
         elif not (token := os.environ.get(variables.TOKEN, "")):
             return None
-        token = token.removeprefix("\N{BYTE ORDER MARK}").strip()
+        token = token.strip()
         if not re.fullmatch(r"[!-~]+", token):
             raise BadConfiguration('the token must be one word in ASCII, without "Bearer"')
         if token.startswith(('"', "'", "{")):

@@ -311,7 +311,7 @@ def _parse_json_option(text: str | None, expected_type: type[T], option: str) ->
     if text is None:
         return expected_type()
     try:
-        value = json.loads(text.removeprefix("\ufeff"))
+        value = json.loads(text)
     except ValueError as error:
         raise BadConfiguration(f"{option} must be JSON, such as '[2, 2]': {error}") from error
     if not isinstance(value, expected_type):

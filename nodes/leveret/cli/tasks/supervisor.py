@@ -26,6 +26,7 @@ import trio
 
 from leveret.cli.exits import InternalFailure
 from leveret.client import ClientError
+from leveret.common.backoff import doubled
 from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
 from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
 from leveret.tasks.worker.pools.child_process import ignore_stop_signals
@@ -187,7 +188,7 @@ class _WorkerSupervisor:
         atexit.register(lambda: self._crash_journal.mark_stopped() if os.getpid() == pid else None)
         self._publish_report(crash_report)
         if quick_crashes > IMMEDIATE_RESTARTS_MAX:
-            time.sleep(min(2 ** (quick_crashes - IMMEDIATE_RESTARTS_MAX - 1), RESTART_DELAY_MAX_S))
+            time.sleep(doubled(1, RESTART_DELAY_MAX_S, quick_crashes - IMMEDIATE_RESTARTS_MAX - 1))
         open_pipes = [signal_pipe]  # closed only once, because its number may be used again
         os.register_at_fork(
             after_in_child=lambda: os.close(open_pipes.pop()) if open_pipes else None

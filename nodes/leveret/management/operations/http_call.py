@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 from collections.abc import Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from types import MappingProxyType
@@ -155,11 +154,11 @@ class ApiCall:
         Raises:
             HttpError: the body is too long, or is not JSON.
         """
-        data = (await read_body(self.request, size_max)).removeprefix(codecs.BOM_UTF8)
+        data = await read_body(self.request, size_max)
         await check_json_size(data)
         try:
             with await Pacer().admit(len(data)):
-                return msgspec.json.decode(data or b"{}")
+                return msgspec.json.decode(data.decode("utf-8-sig") or "{}")
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise bad_request("not_json") from None
 

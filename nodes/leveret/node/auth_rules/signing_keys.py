@@ -13,6 +13,8 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
+from leveret.common.text_files import decode_text_file
+
 RSA_BITS_MIN: Final = 2048
 KEYS_MAX: Final = 100
 """The number of keys that are read from a provider's key set."""
@@ -33,7 +35,7 @@ def read_key_file(path: Path) -> SigningKey:
     Raises:
         OSError, ValueError: the file is unusable.
     """
-    data = path.read_bytes().removeprefix(b"\xef\xbb\xbf")
+    data = decode_text_file(path.read_bytes()).encode()
     try:
         if data.lstrip().startswith(b"{"):
             return _from_jwk(msgspec.json.decode(data))

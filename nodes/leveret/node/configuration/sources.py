@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+from leveret.common.text_files import decode_text_file
 from leveret.node.configuration.text_files import find_pem_problem
 from leveret.transport.identity import Address
 from leveret.transport.security import others_may_read
@@ -31,7 +32,7 @@ from .sections import (
     is_wildcard_host,
 )
 from .settings import settings_of
-from .text_files import decode_text_file, read_secret
+from .text_files import read_secret
 from .units import ADDRESSES, FILE, FILE_OR_FOLDER, FOLDER
 
 CONFIG_VARIABLE = "LEVERET_CONFIG"

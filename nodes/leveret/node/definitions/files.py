@@ -1,7 +1,6 @@
 """Reads definitions files, whether exported by a program or edited by hand.
 
-The parser accepts what RabbitMQ accepts, such as trailing commas. Items in a single-vhost export
-have no `vhost` field, so this module adds it.
+Items in a single-vhost export have no `vhost` field, so this module adds it.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from leveret.node.configuration.text_files import decode_text_file
+from leveret.common.text_files import decode_text_file
 
 from .policies import VHOST_LIMITS
 from .schema import VHOST_SECTIONS, Definition, Definitions, DefinitionsError
@@ -48,7 +47,6 @@ FILE_METADATA_KEYS: Final = frozenset(
 VHOST_METADATA_KEYS: Final = frozenset({"metadata", "description", "tags", "limits"})
 """Top-level keys in which RabbitMQ 4 describes the exported virtual host."""
 
-_STRING_OR_COMMA: Final = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|,(?=\s*[\]}])', re.DOTALL)
 _BYTE_OFFSET: Final = re.compile(r"\(byte (\d+)\)")
 
 
@@ -94,7 +92,8 @@ def decode_definitions(
         DefinitionsError: the file is malformed, or `vhost` is given for a whole-cluster export.
     """
     try:
-        text, sections = _parse_lenient_json(decode_text_file(data))
+        text = decode_text_file(data)
+        sections = _parse_sections(text)
         skipped_metadata: list[str] = []
         if vhost is None and "original_vhost_name" not in sections:
             definitions = _decode_cluster_export(text)
@@ -153,22 +152,12 @@ def _tidy_row(section: str, row: dict[str, Any]) -> None:
         row["priority"] = math.ceil(row["priority"])
 
 
-def _parse_lenient_json(text: str) -> tuple[str, Sections]:
-    """Return the text without trailing commas, and its top-level sections.
-
-    Raises:
-        ValueError: the text is not a JSON object.
-    """
+def _parse_sections(text: str) -> Sections:
+    """Return the top-level sections. Raise ValueError if the text is not a JSON object."""
     try:
-        return text, msgspec.json.decode(text, type=Sections)
-    except msgspec.ValidationError:
-        raise
+        return msgspec.json.decode(text, type=Sections)
     except msgspec.DecodeError as error:
-        tidied = _STRING_OR_COMMA.sub(lambda found: " " if found[0] == "," else found[0], text)
-        try:
-            return tidied, msgspec.json.decode(tidied, type=Sections)
-        except msgspec.DecodeError:
-            raise ValueError(_with_line_number(str(error), text)) from None
+        raise ValueError(_with_line_number(str(error), text)) from None
 
 
 def _with_line_number(reason: str, text: str) -> str:

@@ -20,6 +20,7 @@ from leveret.broker.queues.leader.stream_leader import StreamLeader
 from leveret.broker.queues.messages import ResumeWork
 from leveret.catalog.commands import Created, DeclareBuiltInQueue
 from leveret.catalog.model import RETAINED_STREAM, CatalogModel, Queue
+from leveret.common.backoff import Backoff
 from leveret.storage import DamagedEntry
 from leveret.transport import NodeId, Peers, Requests, RequestType
 
@@ -138,14 +139,13 @@ class RetainedStore:
                 return found
 
     async def _request_page(self, request: FindRetained) -> Page:
-        delay_s = POLL_INTERVAL_S
+        delays = Backoff(POLL_INTERVAL_S, RETRY_DELAY_MAX_S)
         with trio.move_on_after(REQUEST_TIMEOUT_S):
             while stream := self._stream(request.vhost):
                 shard = self._services.logs.shards[stream.shard]
                 if page := await self._requests.ask_leader(shard, request):
                     return page
-                await trio.sleep(delay_s)
-                delay_s = min(2 * delay_s, RETRY_DELAY_MAX_S)
+                await trio.sleep(delays.next())
             return {}, ""
         raise unavailable_error()
 

@@ -38,7 +38,8 @@ from leveret.client.lowlevel import (
     open_nowait,
     set_publisher,
 )
-from leveret.client.reconnect import Backoff
+from leveret.client.reconnect import BACKOFF_MIN_S
+from leveret.common.backoff import Backoff
 from leveret.tasks.protocol.message import RESENT_HEADER
 from leveret.tasks.routing import Queue
 
@@ -74,7 +75,7 @@ def is_closed(connection: Connection) -> bool:
 
 def retry_backoff(last_s: float = RETRY_DELAY_S) -> Backoff:
     """Return the delays between attempts. They start short, because they add to each failover."""
-    return Backoff(Random(), last_s=last_s)  # noqa: S311 - only jitter
+    return Backoff(BACKOFF_MIN_S, last_s, jitter=Random())  # noqa: S311 - only jitter
 
 
 async def retry_until_quorum(connection: Connection, request: Callable[[], Awaitable[T]]) -> T:
@@ -106,13 +107,14 @@ def connect_with_retry(
     @asynccontextmanager
     async def connect_retrying(urls: Sequence[str], *, name: str) -> AsyncGenerator[Connection]:
         give_up = trio.Event() if until is None else until
-        pause_s = RETRY_DELAY_S
+        pauses = Backoff(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
         async with AsyncExitStack() as stack:
             while True:
                 try:
                     connection = await stack.enter_async_context(connect_to(urls, name=name))
                     break
                 except ConnectFailed as error:
+                    pause_s = pauses.next()
                     reasons = ", ".join(f"{host}: {reason}" for host, reason in error.attempts)
                     log.warning(
                         "no broker could be reached; trying again in %d s. Reason: %s",
@@ -122,7 +124,6 @@ def connect_with_retry(
                     with trio.move_on_after(pause_s):
                         await give_up.wait()
                         raise
-                pause_s = min(2 * pause_s, RETRY_DELAY_MAX_S)
             yield connection
 
     return connect_retrying

@@ -10,6 +10,7 @@ from datetime import UTC, date, datetime, timedelta, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo
 
+from leveret.common.backoff import doubled
 from leveret.tasks.config.crontab_fields import weekday, yearmonth
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.config.timezones import local_timezone_name
@@ -235,5 +236,5 @@ def get_exponential_backoff_interval(
     full_jitter: bool = False,  # noqa: FBT001, FBT002 - as in Celery
 ) -> int:
     """Return the seconds before the next retry. `full_jitter` picks a random delay up to that."""
-    delay_max: int = max(min(maximum, factor * 2**retries), 0)
+    delay_max = max(int(doubled(factor, maximum, retries)), 0)
     return random.randrange(delay_max + 1) if full_jitter else delay_max  # noqa: S311 - not used for security

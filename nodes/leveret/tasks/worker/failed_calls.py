@@ -13,6 +13,7 @@ import trio
 from leveret.client import ChannelClosed, ClientError, OwnershipLost, Properties, lowlevel
 from leveret.client.fallback import is_dead_lettered
 from leveret.client.outcomes import ack_as_failed, describe_failure, keep_failed
+from leveret.common.backoff import Backoff
 from leveret.task_protocol import clock
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.outcomes import SNOOZES_HEADER
@@ -83,7 +84,7 @@ class FailedCallKeeper:
         if not is_wanted or is_step(request) or (is_reported and not self._is_leveret):
             return False
         queue = request.delivery_info["queue"]
-        delay_s = RETRY_DELAY_MIN_S
+        delays = Backoff(RETRY_DELAY_MIN_S, RETRY_DELAY_MAX_S)
         while refusal := await self._try_to_store(request, result, delivery):
             stays = (
                 delivery is not None
@@ -107,8 +108,7 @@ class FailedCallKeeper:
             if not stays:
                 return False
             # A requeue would run the task again, and use up its delivery limit.
-            await self._held_messages.hold_for(delay_s)
-            delay_s = min(2 * delay_s, RETRY_DELAY_MAX_S)
+            await self._held_messages.hold_for(delays.next())
         return True
 
     async def remove_original(self, queue: str, delivery: Message, *, is_kept: bool) -> None:

@@ -14,6 +14,7 @@ from operator import attrgetter
 import trio
 
 from leveret.client import Holder, Message, OwnershipLost, lowlevel
+from leveret.common.backoff import Backoff
 from leveret.extensions.resumption import DeliveryClaim, FindEarlier, FoundEarlier, ids_per_request
 from leveret.task_protocol.ids import is_generated_id, new_id
 from leveret.tasks.endpoint.async_transport import AsyncTransport, retry_until_quorum
@@ -81,11 +82,10 @@ class OwnershipByMessage(OwnershipScheme):
         return await self._duplicates.is_duplicate(request, is_same_call)
 
     async def _wait_for_first_copy(self, request: Request, claim: DeliveryClaim) -> None:
-        delay_s = POLL_INTERVAL_S / 32
+        delays = Backoff(POLL_INTERVAL_S / 32, POLL_INTERVAL_S)
         while await self._earlier_copies.get(claim) and is_generated_id(request.id):
             log.info("task %s was sent twice; waiting for its first copy to finish", request.id)
-            await self._worker.held_messages.hold_for(delay_s)
-            delay_s = min(2 * delay_s, POLL_INTERVAL_S)
+            await self._worker.held_messages.hold_for(delays.next())
 
     async def _find_earlier(self, claims: set[DeliveryClaim]) -> dict[DeliveryClaim, bool]:
         found: dict[DeliveryClaim, bool] = {}

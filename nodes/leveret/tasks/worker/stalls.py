@@ -14,6 +14,7 @@ from typing import Final
 import trio
 
 from leveret.client import ClientError, Connection
+from leveret.common.backoff import doubled
 from leveret.tasks.endpoint import shared_loop
 
 from .attempt import Attempt, Phase
@@ -149,7 +150,7 @@ async def share_waiting_tasks(
         if is_stalled and await _give_back(
             mailbox, connection, waiting, Resource.SLOT, len(waiting)
         ):
-            interval_s = min(2 * interval_s, SHARE_INTERVAL_MAX_S)
+            interval_s = doubled(interval_s, SHARE_INTERVAL_MAX_S)
         elif not waiting:
             interval_s = BACKLOG_MAX_S
         waiting.clear()  # An idle worker must not keep their arguments in memory.

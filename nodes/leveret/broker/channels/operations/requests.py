@@ -37,6 +37,7 @@ from leveret.catalog.commands import (
     Refusal,
 )
 from leveret.catalog.model import Entity, Queue
+from leveret.common.backoff import doubled
 from leveret.task_protocol.histories.records import is_history_queue
 
 from .names import lookup_queue, no_queue_error, owns_queue
@@ -305,7 +306,7 @@ async def fetch_queue_counts(
     # Double the timeout at each attempt, so that even a slow leader can reply. The timeouts add up
     # to `REQUEST_TIMEOUT_S`.
     for attempt in range(4):
-        within_s = NO_LEADER_TIMEOUT_S * 2**attempt
+        within_s = doubled(NO_LEADER_TIMEOUT_S, REQUEST_TIMEOUT_S, attempt)
         try:
             if sent is not None and not attempt:
                 with suppress(PublishesPending):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import json
 from typing import Final
 
@@ -121,7 +120,7 @@ class CriteriaMatcher:
             return False
         self.work_done += DECODING_WORK_UNITS + (len(body) >> 7)
         try:
-            values = [msgspec.json.decode(body.removeprefix(codecs.BOM_UTF8))]
+            values = [msgspec.json.decode(body.decode("utf-8-sig"))]
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return False
         for name in self._field_path:

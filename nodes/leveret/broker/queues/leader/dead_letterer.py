@@ -33,6 +33,7 @@ from leveret.broker.queues.replicated.incoming import exceeds
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.waiting_lines import NO_QUEUE, WaitingLines
+from leveret.common.backoff import doubled
 from leveret.storage import DamagedEntry
 
 from .annotations import MessageAnnotations
@@ -245,7 +246,7 @@ class DeadLetterer:
                 self._retry_delay_ms = RETRY_DELAY_MIN_MS
                 self._next_retry_ms = min(self._next_retry_ms, now_ms + RETRY_DELAY_MIN_MS)
         if self._next_retry_ms <= now_ms:
-            self._retry_delay_ms = min(2 * self._retry_delay_ms, RETRY_DELAY_MS)
+            self._retry_delay_ms = int(doubled(self._retry_delay_ms, RETRY_DELAY_MS))
             self._next_retry_ms = now_ms + self._retry_delay_ms
             for queue, line in lines.by_queue.items():
                 self._retry_line(queue, 1)

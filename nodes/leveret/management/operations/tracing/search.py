@@ -117,7 +117,7 @@ async def search_messages(
     larger = parse_quantity("larger_than", larger_than, SIZE.parse)
     smaller = parse_quantity("smaller_than", smaller_than, SIZE.parse)
     criteria = SearchCriteria(
-        text=text.strip("\ufeff \t\r\n"),
+        text=text.strip(" \t\r\n"),
         header=header.strip(),
         field=field.strip(),
         bytes_min=0 if larger is None else int(larger) + 1,

@@ -379,7 +379,7 @@ async def _read_results(
 
 def _id_variants(value: str) -> list[str]:
     """Return the plausible forms of a pasted ID, which may have spaces or quotes around it."""
-    bare = value.strip("\ufeff \t\r\n\xa0").strip("\"'`<>[]")
+    bare = value.strip().strip("\"'`<>[]")
     if not bare or len(value) > ID_LENGTH_MAX:
         raise OperationError(
             "refused", f"the ID that you search for must have 1 to {ID_LENGTH_MAX} characters"

@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from leveret.node.configuration.text_files import decode_text_file
+from leveret.common.text_files import decode_text_file
 
 FOLDER_VARIABLE: Final = "LEVERET_RABBITMQ_FOLDER"
 """Names the folder with RabbitMQ's files. Without this variable, nothing of RabbitMQ's is read."""

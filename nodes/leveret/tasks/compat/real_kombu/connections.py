@@ -6,7 +6,6 @@ import inspect
 import threading
 from collections.abc import Mapping
 from functools import cache, wraps
-from pathlib import Path
 from ssl import CERT_NONE
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode
@@ -16,6 +15,7 @@ from kombu.serialization import registry
 from kombu.transport import pyamqp
 
 from leveret.client.address import Address, ConnectionTarget, parse_url, split_url
+from leveret.client.password_file import PasswordFile
 from leveret.tasks.endpoint.given_connections import TLS_URL_OPTION
 from leveret.tasks.endpoint.urls import add_url_parameters, is_amqp_url, split_urls
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
@@ -93,7 +93,7 @@ def _keywords_for(url: str, hosts: list[str]) -> dict[str, object]:
         if target.login.mechanisms[0] != "PLAIN":
             keywords["login_method"] = target.login.mechanisms[0]
         if target.password_file:
-            keywords["password"] = Path(target.password_file).read_text("utf-8").strip()
+            keywords["password"] = PasswordFile(target.password_file).password
     return keywords
 
 

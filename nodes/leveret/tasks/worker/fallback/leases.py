@@ -20,6 +20,7 @@ import trio
 
 from leveret.amqp import spec
 from leveret.client import Channel, ClientError, Properties, Unroutable, lowlevel
+from leveret.common.backoff import Backoff
 from leveret.task_protocol.names import LEASE_EXCHANGE
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.message import Request
@@ -194,7 +195,7 @@ class Leases:
             RequeueMessage: this worker began to shut down during the wait.
         """
         key = attempt_key(request)
-        delay_s = POLL_INTERVAL_S / 32
+        delays = Backoff(POLL_INTERVAL_S / 32, POLL_INTERVAL_S)
         while (
             lease_prefix := await self._remote_leases.get(key)
         ) == "" and key not in self._leased_keys:
@@ -203,8 +204,7 @@ class Leases:
                 "that worker to finish",
                 request.id,
             )
-            await held_messages.hold_for(delay_s)
-            delay_s = min(2 * delay_s, POLL_INTERVAL_S)
+            await held_messages.hold_for(delays.next())
         return lease_prefix == _FINISHED_PREFIX
 
     async def _query_leases(self, keys: set[str]) -> dict[str, str]:
