@@ -288,6 +288,8 @@ def test_the_three_nodes_of_compose_are_a_cluster(tmp_path: Path) -> None:
         node.environment = environment_of_image(tmp_path, ports + number) | exported
         started.append(node)
 
+    (init,) = re.findall(r"run --rm node-1 (.*?)  ", (DEPLOY / "compose.yaml").read_text())
+    subprocess.run([*LEVERET, *shlex.split(init)], cwd=tmp_path / "node-1", check=True)
     status = started_together(started, tmp_path / "node-1")
 
     assert set(services) == {node["name"] for node in status["nodes"]}

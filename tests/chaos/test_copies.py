@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -22,7 +23,7 @@ from leveret.consensus.messages import (
     StaleTerm,
     SubmitBatch,
 )
-from leveret.node.members.cluster_id import read_cluster_id
+from leveret.node.members.cluster_id import ClusterIdAgreement, read_cluster_id
 from leveret.node.members.force_new_cluster import request_force_new_cluster
 from leveret.node.members.membership import read_membership, set_incarnation
 from leveret.transport import NodeId, PeerMessage, Peers
@@ -31,6 +32,7 @@ from tests.support.links import carried
 ONE = NodeId(1)
 TWO = NodeId(2)
 THREE = NodeId(3)
+agree = ClusterIdAgreement._agree
 
 
 async def serving(world: SimulatedCluster, *nodes: NodeId) -> bool:
@@ -189,6 +191,23 @@ async def found(world: SimulatedCluster) -> None:
     await trio.sleep(1)
 
 
+def test_a_founder_that_restarts_during_the_set_up_waits_for_the_other_members() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        world.start()
+        while not (replicas := world.replicas(ONE)) or replicas.is_fresh:  # noqa: ASYNC110
+            await trio.sleep(0.0001)
+        stop(world, TWO, THREE)
+        await trio.sleep(5)
+        world.kill(ONE)
+
+        assert not await serving(world, ONE)
+
+        await start(world, TWO, THREE)
+        assert await serving(world)
+
+    run_simulated_cluster(1, main)
+
+
 async def assert_shut_out(world: SimulatedCluster, odd: NodeId, disk: SimulatedDisk) -> None:
     """Start a node from `disk`, and check that the others serve on without a restart."""
     healthy = {node: world.replicas(node) for node in world.nodes if node != odd}
@@ -259,9 +278,16 @@ def test_a_folder_from_a_copy_of_the_whole_cluster_stops_only_its_own_node(odd: 
         run_simulated_cluster(1, main)
 
 
+@pytest.fixture
+def without_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the nodes from getting a cluster ID, which a stored folder may lack."""
+    monkeypatch.setattr(ClusterIdAgreement, "_agree", AsyncMock())
+
+
+@pytest.mark.usefixtures("without_ids")
 def test_a_survivor_is_refused_by_a_majority_that_has_no_cluster_id() -> None:
     async def main(world: SimulatedCluster) -> None:
-        await found(world, 8)
+        await found(world)
         world.kill(TWO)
         await request_force_new_cluster(world.hosts[TWO].disk)
 
@@ -286,9 +312,10 @@ def test_a_survivor_is_refused_by_a_majority_that_has_no_cluster_id() -> None:
     run_simulated_cluster(1, main, print_trace=lines.append)
 
 
+@pytest.mark.usefixtures("without_ids")
 def test_a_node_without_a_cluster_id_learns_of_its_removal_from_the_last_node() -> None:
     async def main(world: SimulatedCluster) -> None:
-        await found(world, 8)
+        await found(world)
         stop(world, THREE)
         for node in THREE, TWO:
             assert await remove_node(world, node, (ONE,))
@@ -303,13 +330,14 @@ def test_a_node_without_a_cluster_id_learns_of_its_removal_from_the_last_node() 
     run_simulated_cluster(1, main)
 
 
-def test_an_upgrade_assigns_one_cluster_id_and_force_new_cluster_changes_it() -> None:
+@pytest.mark.usefixtures("without_ids")
+def test_a_start_assigns_one_cluster_id_and_force_new_cluster_changes_it(monkeypatch) -> None:
     async def main(world: SimulatedCluster) -> None:
-        await found(world, 8)
-        for node in world.nodes:
-            assert read_cluster_id(world.hosts[ONE].disk) == 0
-            world.install_release(node, 9)
-            await trio.sleep(5)
+        await found(world)
+        stop(world, *world.nodes)
+        assert read_cluster_id(world.hosts[ONE].disk) == 0
+        monkeypatch.setattr(ClusterIdAgreement, "_agree", agree)
+        await start(world, *world.nodes)
         (agreed,) = {read_cluster_id(host.disk) for host in world.hosts.values()}
         assert agreed
 
@@ -325,7 +353,7 @@ def test_an_upgrade_assigns_one_cluster_id_and_force_new_cluster_changes_it() ->
 
 def test_nodes_that_gave_up_their_identity_by_mistake_return_with_their_data() -> None:
     async def main(world: SimulatedCluster) -> None:
-        await found(world, 8)
+        await found(world)
         await declare(world, ONE, 3)
         stop(world, *world.nodes)
         for disk in world.hosts[ONE].disk, world.hosts[TWO].disk:

@@ -391,6 +391,6 @@ def test_only_the_listed_commands_belong_to_no_operation() -> None:
 
     # These work on folders or on the node's process, also while no broker is running.
     # `ping` must not import the operations.
-    assert {"backup", "ping", "restore", "shutdown", "start_app", "stop_app"} == {
+    assert {"backup", "init", "ping", "restore", "shutdown", "start_app", "stop_app"} == {
         one.name for one in commands if not isinstance(one, OperationCommand)
     }

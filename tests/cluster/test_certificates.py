@@ -16,6 +16,7 @@ import trustme
 from leveret.cli.control_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.node.members.founding import request_init
 from leveret.transport import CertificateAuthority, NodeId
 from tests.support import nodes
 from tests.support.cluster.ctl import data_of
@@ -123,6 +124,7 @@ def test_the_certificate_for_other_nodes_is_announced_and_reloaded(tmp_path: Pat
     settings = [f"peers.listen=127.0.0.1:{port}", f"peers.tls_ca={files.authority}"]
     settings += [f"peers.tls_certificate={files.certificate}", f"peers.tls_key={files.key}"]
     node = nodes.node(tmp_path, settings=settings)
+    request_init(data_of(node))
     node.start()
     try:
         assert ["certificate"] == problems()

@@ -9,6 +9,7 @@ import pytest
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
+from leveret.node.members.founding import request_init
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.backlogs import drain, publish_some
 from tests.support.nodes import LeveretProcess, free_port
@@ -25,6 +26,7 @@ class Growing(Cluster):
         super().__init__([])
         self._folder = folder
         self._peers = [free_port()]
+        request_init(folder / "node-1")
         self._add()
 
     def join(self) -> LeveretProcess:

@@ -13,6 +13,7 @@ from leveret.cli.control_client import call_node_blocking
 from leveret.cli.main import cli
 from leveret.cli.node_discovery import find_node
 from leveret.management.operations.replies import NodeStatus
+from leveret.node.members.founding import request_init
 from tests.cluster.conftest import Opener
 from tests.support.nodes import LeveretProcess, free_port, free_ports
 from tests.support.waiting import wait_until
@@ -26,6 +27,7 @@ def node(tmp_path: Path) -> Iterator[LeveretProcess]:
     """A node, not started, of as many processes as the last of its arguments says."""
     port = free_port()
     data = tmp_path / "data"
+    request_init(data)
     made = LeveretProcess(
         [
             *("node", "--data-dir", str(data), "--listen", f"127.0.0.1:{port}"),

@@ -20,6 +20,7 @@ from trio.testing import MockClock
 from chaos.simulation.disk import SimulatedDisk
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.configuration.sources import Flag, load_config
+from leveret.node.members.founding import INIT_FILE
 from leveret.node.members.membership import (
     JOIN_EXTENSION_MAX_S,
     JOIN_TIMEOUT_S,
@@ -83,6 +84,7 @@ def new_disk() -> SimulatedDisk:
 
 async def start(config: NodeConfig, disk: Disk, *, seed: int = 2) -> Membership:
     rng = random.Random(seed)
+    await disk.write_atomically(INIT_FILE, [])
     return await load_or_create_membership(
         config,
         disk,

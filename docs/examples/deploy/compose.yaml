@@ -1,7 +1,9 @@
 # Three nodes on one machine, each with a volume of its own. From the repository's folder:
 #   export LEVERET_NODE_TOKEN=$(openssl rand -hex 32)    the same at each start
 #   export LEVERET_NODE_DEFAULT_USER=ann LEVERET_NODE_DEFAULT_PASSWORD=secret
-#   docker compose --file docs/examples/deploy/compose.yaml up --detach
+#   export COMPOSE_FILE=docs/examples/deploy/compose.yaml
+#   docker compose run --rm node-1 ctl cluster init --data-dir .leveret/node-1    only once
+#   docker compose up --detach
 name: leveret
 
 x-node: &node

@@ -100,7 +100,7 @@ def node(
       leveret node --id 1 --cluster 1@127.0.0.1:25672,2@127.0.0.1:25673,3@127.0.0.1:25674 \\
                    --token-file token
       leveret node --processes auto
-      leveret node --peer-listen 192.0.2.1:25672
+      leveret node --peer-listen 192.0.2.1:25672    and then, once: leveret ctl cluster init
       leveret node --join 192.0.2.1:25672 --token-file token --peer-listen 192.0.2.2:25672
 
     \b

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from leveret.cli.exits import BadConfiguration, NodeUnreachable
 from leveret.management.socket_path import SOCKET_FILE, short_socket_path
-from leveret.node.machine.folder import extra_process_numbers, process_folder
+from leveret.node.machine.folder import extra_process_numbers, is_waiting_for_init, process_folder
 
 NODES_FOLDER = Path(".leveret")
 CLUSTER_FOLDER = NODES_FOLDER / "cluster"
@@ -39,7 +39,7 @@ def find_node(data_dir: Path | None, name: str | None, *, accepts_any_member: bo
         return data_dir
     if name is not None:
         return _find_by_name(name)
-    running = list(_running_nodes(accepts_any_process=accepts_any_member))
+    running = list(_running_nodes(accepts_any_process=accepts_any_member)) or _waiting_nodes()
     members = [folder for folder in running if folder.parent == CLUSTER_FOLDER.absolute()]
     if len(running) == 1 or (accepts_any_member and running and running == members):
         return running[0]
@@ -100,6 +100,10 @@ def _running_nodes(*, accepts_any_process: bool) -> Iterator[Path]:
                 yield found
         elif is_running(folder):
             yield folder
+
+
+def _waiting_nodes() -> list[Path]:
+    return sorted(filter(is_waiting_for_init, NODES_FOLDER.absolute().glob("*")))
 
 
 def _first_running_process(folder: Path) -> Path | None:

@@ -13,6 +13,7 @@ from leveret.cli.exits import (
     NodeUnreachable,
     OperationFailed,
 )
+from leveret.node.machine.folder import init_advice, is_waiting_for_init
 
 
 def command_error(kind: str, text: str, remedy: str = "") -> CommandError:
@@ -32,6 +33,8 @@ def translate_socket_errors(folder: Path) -> Iterator[None]:
             "node"
         ) from None
     except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
+        if is_waiting_for_init(folder):
+            raise NodeUnreachable(f"the node has no cluster yet. {init_advice(folder)}") from None
         raise NodeUnreachable(
             f"no node is running with the data folder {folder}; to start it: leveret node "
             f"--data-dir {folder}"

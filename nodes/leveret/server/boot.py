@@ -76,7 +76,13 @@ from leveret.node.machine.boot_counter import allocate_boot
 from leveret.node.machine.disk_space import reclaim_disk_space
 from leveret.node.machine.memory import MemoryMonitor
 from leveret.node.members.admission import JoinHandler
-from leveret.node.members.bootstrap import bootstrap_if_new, has_held_data, mark_has_held_data
+from leveret.node.members.bootstrap import (
+    bootstrap_if_new,
+    has_held_data,
+    is_forming,
+    mark_formed,
+    mark_has_held_data,
+)
 from leveret.node.members.lost_nodes import LostNodeRecorder
 from leveret.node.members.membership import (
     Membership,
@@ -542,10 +548,12 @@ async def _join_cluster(
         await remove_other_nodes(context.config, membership, catalog)
         await hold_what_reaches_outside(catalog)
     await stack.cluster_id.replace_if_new_cluster()
+    if stack.force_new_cluster.is_new_cluster:
+        mark_formed(stack.disk)  # The operator has given up on the other members.
     # Finish a forced new cluster first. If a restart forced it a second time, nodes that had joined
     # in between would be cut off.
     await stack.force_new_cluster.finish(stack.journal)
-    is_founder = await bootstrap_if_new(
+    await bootstrap_if_new(
         membership,
         disk=stack.disk,
         journal=stack.journal,
@@ -569,9 +577,12 @@ async def _join_cluster(
     # Wait until the nodes are voters, so that messages are confirmed by a majority of the intended
     # cluster. A node that didn't found the cluster waits for itself, because it may have joined
     # recently and still be a learner.
-    await wait_until_voters(replicas, membership.members if is_founder else [stack.node])
-    if is_founder:
+    if is_forming(stack.disk):
+        await wait_until_voters(replicas, membership.members)
         await context.placer.wait_until_placed()
+        mark_formed(stack.disk)
+    else:
+        await wait_until_voters(replicas, [stack.node])
     if membership.listen is not None:
         await nursery.start(replicas.catch_up.run)
     return True

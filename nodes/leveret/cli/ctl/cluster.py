@@ -11,6 +11,7 @@ import trio
 from rich.progress import Progress
 
 from leveret.cli.control_client import call_node, call_node_blocking
+from leveret.cli.ctl.init import init
 from leveret.cli.ctl.node import show_cluster
 from leveret.cli.ctl.tables import (
     new_console,
@@ -220,7 +221,7 @@ def _token(target: CtlTarget, reply: ClusterToken) -> None:
     target.print_result(reply, reply.token)
 
 
-for _command in (_status, _transfer, _rebalance, _remove, _leave, _survive, _add, _token):
+for _command in (init, _status, _transfer, _rebalance, _remove, _leave, _survive, _add, _token):
     cluster.add_command(_command)
 
 

@@ -664,7 +664,8 @@ class PeersSection:
     listen: Address = ADDRESS(
         Address("127.0.0.1", PEER_PORT),
         "The other nodes of the cluster connect to this address. A node that runs alone keeps this"
-        " port closed by default. To let other nodes join, set the address explicitly. Nodes on"
+        " port closed by default. To let other nodes join, set the address explicitly. With an"
+        " empty data folder, the first node then waits for `leveret ctl cluster init`. Nodes on"
         " different machines must use TLS. If they join with a token, Leveret creates the"
         " certificates. Otherwise, set `tls_ca`, `tls_certificate` and `tls_key`.",
         default_text="this node's address in `node.cluster`, or `127.0.0.1:25672` if"

@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import os
 import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -29,6 +30,24 @@ def extra_process_numbers(data_dir: Path) -> list[int]:
         for one in data_dir.glob(f"{_FOLDER_PREFIX}*")
     )
     return sorted(int(name[1]) for name in names if name)
+
+
+def is_waiting_for_init(folder: Path) -> bool:
+    """Return whether a node runs with this folder, and has neither a cluster nor one to join."""
+    # Trying the lock instead would make a node fail that starts at this moment.
+    with contextlib.suppress(OSError, ValueError):
+        os.kill(int((folder / LOCK_FILE).read_text(encoding="ascii")), 0)
+        return not (folder / "member").exists()
+    return False
+
+
+def init_advice(folder: Path) -> str:
+    """Return the two ways to go on with a node that has no cluster."""
+    return (
+        "If the cluster is new, run this once: `leveret ctl cluster init --data-dir "
+        f"{shlex.quote(str(folder.absolute()))}`. If the cluster exists, and this node is new or "
+        "has lost its data, restart the node with --join and the address of a member"
+    )
 
 
 @contextlib.contextmanager

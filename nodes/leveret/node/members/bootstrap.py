@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from .founding import has_file
 from .membership import set_founding
 
 if TYPE_CHECKING:
@@ -31,16 +32,25 @@ POLL_INTERVAL_S: Final = 0.05
 """How often an empty node checks whether all other members are connected."""
 WAIT_LOG_INTERVAL_S: Final = 5.0
 HAS_HELD_DATA_FILE: Final = "established"
+FORMING_FILE: Final = "forming"
+"""Exists from the founding of a cluster with fixed members until all of them vote."""
 
 
 def has_held_data(disk: Disk) -> bool:
     """Return whether this folder has ever held data of a cluster."""
-    try:
-        disk.open_for_read(HAS_HELD_DATA_FILE).close()
-    except FileNotFoundError:
-        # A stored folder may lack the file, but what a repair has set aside proves earlier data.
-        return bool(disk.list("damaged"))
-    return True
+    # A stored folder may lack the file, but what a repair has set aside proves earlier data.
+    return has_file(disk, HAS_HELD_DATA_FILE) or bool(disk.list("damaged"))
+
+
+def is_forming(disk: Disk) -> bool:
+    """Return whether this node has founded a cluster whose fixed members haven't all joined."""
+    return has_file(disk, FORMING_FILE)
+
+
+def mark_formed(disk: Disk) -> None:
+    """Let later starts serve with a majority of the members."""
+    with suppress(FileNotFoundError):
+        disk.remove(FORMING_FILE)
 
 
 async def mark_has_held_data(disk: Disk) -> None:
@@ -58,8 +68,8 @@ async def bootstrap_if_new(
     replicas: Replicas,
     peer_metadata: PeerMetadataExchange,
     knows_time: trio.Event,
-) -> bool:
-    """Bootstrap a new cluster if this node is the one to do so. Return whether it did.
+) -> None:
+    """Bootstrap a new cluster if this node is the one to do so.
 
     This waits for the other members, and returns as soon as this node has data from any source.
 
@@ -71,8 +81,10 @@ async def bootstrap_if_new(
             member, replicas, peer_metadata, is_new=not has_held_data(disk)
         ):
             await mark_has_held_data(disk)
-            return False
+            return
         member = await set_founding(disk, member, is_founding=True)
+    if len(member.members) > 1:
+        await disk.write_atomically(FORMING_FILE, [b"\n"])
     await knows_time.wait()  # as the only voter, this node would trust its own clock
     replicas.bootstrap()
     await journal.wait_durable(journal.appended_count)
@@ -81,7 +93,6 @@ async def bootstrap_if_new(
     log.info(
         "created a new cluster", extra={"node": member.node, "members": sorted(member.members)}
     )
-    return True
 
 
 async def _should_bootstrap(

@@ -41,6 +41,7 @@ from leveret.transport import (
 from leveret.transport.listener import current_host, is_loopback, is_wildcard
 from leveret.transport.security import is_cluster_id
 
+from .founding import forget_init, wait_for_init
 from .sightings import forget_starts
 
 log = logging.getLogger(__name__)
@@ -122,6 +123,8 @@ async def load_or_create_membership(
 ) -> Membership:
     """Return the data folder's membership, creating it or joining a cluster if necessary.
 
+    A new folder that could be joined first waits for `leveret ctl cluster init`.
+
     software, newest_format: this program's version and data format, sent when joining.
 
     Raises:
@@ -132,6 +135,7 @@ async def load_or_create_membership(
     """
     member_file = _read_member_file(disk)
     if member_file is not None and member_file.node:
+        forget_init(disk)
         stored = _from_file(member_file)
         if config.node.join is not None:
             log.info(
@@ -153,13 +157,17 @@ async def load_or_create_membership(
     incarnation = member_file.incarnation if member_file else 2 + int.from_bytes(random_bytes(4))
     if config.node.join is None:
         member = _initial_membership(config, incarnation)
+        if _may_have_lost_its_cluster(config) and not disk.list("segments"):
+            await wait_for_init(disk, config.node.data_dir)
         await _write_member_file(disk, _to_file(member))
+        forget_init(disk)
         return member
     if disk.list("segments"):
         raise MembershipError(
             f"the data folder {config.node.data_dir} already contains data. A node can join a "
             "cluster only with an empty folder; choose one with --data-dir"
         )
+    forget_init(disk)
     if member_file is None:
         # Store the incarnation before sending it, so that a retried join gets the same node ID.
         pending = _MemberFile(
@@ -355,6 +363,15 @@ def renew_certificate(cluster: str, node: NodeId, tls: TlsFiles, now: datetime) 
     authority = CertificateAuthority.from_files(cluster, tls.authority, tls.authority_key)
     authority.issue(node, tls.certificate.parent, now=now)
     log.info("renewed the node's certificate", extra={"ended": expires_at.isoformat()})
+
+
+def _may_have_lost_its_cluster(config: NodeConfig) -> bool:
+    """Return whether other nodes may have joined this one, and nobody can be asked about it.
+
+    Fixed members ask each other. The processes of one node share a disk, and lose it together.
+    """
+    is_joinable = config.origin("peers.listen") not in {"default", "node.processes"}
+    return is_joinable and not config.node.cluster
 
 
 def _initial_membership(config: NodeConfig, incarnation: int) -> Membership:

@@ -100,7 +100,11 @@ def join_arguments() -> list[str]:
             if resolves(HOST):
                 if resolves(ready.rpartition(":")[0]):
                     return ["--join", ready]
-                if (DATA / "segments").exists() or (ORDINAL == 0 and is_cluster_new()):
+                if (DATA / "segments").exists():
+                    return []
+                if ORDINAL == 0 and is_cluster_new():
+                    # It fails, and isn't needed, if an earlier start got far enough.
+                    subprocess.run(["leveret", "ctl", "cluster", "init"], check=False)  # noqa: S607
                     return []
                 if listener is None:
                     is_dual = socket.has_dualstack_ipv6()

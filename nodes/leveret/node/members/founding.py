@@ -1,0 +1,58 @@
+"""Makes a node that listens for peers found a cluster only when an operator has asked for it.
+
+With an empty folder, such a node can't tell whether the cluster is new or its own disk was lost.
+The request is a file in the data folder and not a setting, so it is lost together with the data.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from leveret.node.machine.folder import init_advice
+from leveret.storage import Disk
+
+log = logging.getLogger(__name__)
+
+INIT_FILE: Final = "init"
+POLL_INTERVAL_S: Final = 0.1
+WAIT_LOG_INTERVAL_S: Final = 60.0
+
+
+def request_init(folder: Path) -> None:
+    """Let the node with this data folder found a cluster, now or at its next start.
+
+    Raises:
+        OSError: the folder can't be written.
+    """
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    (folder / INIT_FILE).touch()
+
+
+async def wait_for_init(disk: Disk, folder: Path) -> None:
+    """Wait until `request_init` has been called for the folder of `disk`."""
+    next_log_s = trio.current_time()
+    while not has_file(disk, INIT_FILE):
+        if trio.current_time() >= next_log_s:
+            next_log_s += WAIT_LOG_INTERVAL_S
+            log.warning("this node is waiting, because it has no cluster. %s", init_advice(folder))
+        await trio.sleep(POLL_INTERVAL_S)
+
+
+def has_file(disk: Disk, name: str) -> bool:
+    """Return whether the data folder has a file of this name."""
+    try:
+        disk.open_for_read(name).close()
+    except FileNotFoundError:
+        return False
+    return True
+
+
+def forget_init(disk: Disk) -> None:
+    """Delete the request once the folder has a cluster, so that it can't found a second one."""
+    with suppress(FileNotFoundError):
+        disk.remove(INIT_FILE)
