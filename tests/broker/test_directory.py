@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
@@ -160,6 +161,27 @@ async def test_publishes_under_way_to_a_far_queue_are_refused_when_its_node_is_b
 
         nacks = [m for m in await client.hears_methods() if isinstance(m, spec.BasicNack)]
         assert [1, 2] == [nack.delivery_tag for nack in nacks]
+
+
+@pytest.mark.parametrize("is_mandatory", [True, False])
+async def test_a_mandatory_message_returns_if_its_far_queue_is_deleted(is_mandatory: bool) -> None:
+    async with lab() as node:
+        await node.change(RegisterNode(2, "two", (), 1))
+        await node.change(FAR)
+        client = await node.connect()
+        client.says(1, spec.ConfirmSelect())
+        await client.hears()
+        client.publishes("far", count=2, mandatory=is_mandatory)
+        assert [] == await client.hears()
+
+        await node.change(DeleteQueue("/", "far", node.queue("far").uid))
+
+        events = await client.hears()
+        returns = [one for one in events if not isinstance(one, Ack)]
+        confirm = events[-1]
+        assert [spec.BasicReturn] * 2 * is_mandatory == [type(one.method) for one in returns]
+        assert isinstance(confirm, Ack)
+        assert 2 == confirm.delivery_tag
 
 
 async def test_acknowledgements_to_a_far_queue_are_told_again_after_a_break() -> None:

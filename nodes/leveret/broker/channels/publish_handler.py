@@ -434,6 +434,13 @@ class PublishHandler:
         if batch in self._batches_to_return:
             del self._batches_to_return[batch]
             returned = tuple(batch.records)
+        elif (
+            0 < batch.deleted_queue_count == batch.queue_count
+            and batch.mandatory
+            and batch.needs_response
+        ):
+            batch.is_dropped = True  # No queue has it, as if it had been routed a moment later.
+            returned = tuple(batch.records)
         if batch.is_dropped and batch.fence is not None:  # Its queue was deleted.
             batch.accepted_count = 0
             batch.is_from_former_owner = True

@@ -67,6 +67,7 @@ class PublishBatch:
         "charge_copies",
         "claim",
         "connection",
+        "deleted_queue_count",
         "durability",
         "epoch",
         "exchange",
@@ -161,6 +162,8 @@ class PublishBatch:
         self.size_bytes = 0
         self.queue_count = self.pending_queue_count = 0
         """The number of destination queues, and how many of them haven't replied yet."""
+        self.deleted_queue_count = 0
+        """How many of them were deleted before they had stored the batch."""
         self.lag: ConsumerLag | None = None
         """The destination queue's lag, if there is only one queue and its consumers are behind."""
         self.is_sent = False
@@ -363,6 +366,7 @@ class PublishBatch:
     def on_queue_deleted(self) -> None:
         """Record that a destination queue was deleted and so needn't store the batch."""
         if self.fence is None:
+            self.deleted_queue_count += 1
             self.on_queue_done()
         else:
             self.on_owner_refused()
