@@ -22,7 +22,7 @@ from leveret.amqp.properties import (
     with_reply_to,
 )
 from leveret.broker.direct_reply_to import REPLY_QUEUE, ReplyConsumer
-from leveret.broker.queues.group_headers import GROUP_HEADER_ENCODED
+from leveret.broker.queues.group_headers import GROUP_MARKER, invalid_option
 from leveret.broker.queues.replicated.message_attributes import (
     DELAY_HEADER_ENCODED,
     may_have_attributes,
@@ -48,7 +48,7 @@ CHECKED_MARKERS: Final = (
     _BCC_NAME,
     _OWNER_NAME,
     DELAY_HEADER_ENCODED,
-    GROUP_HEADER_ENCODED,
+    GROUP_MARKER,
 )
 """A content header needs `check_properties` only if it contains any of these bytes, or has any of
 the `CHECKED_PROPERTIES`."""
@@ -103,6 +103,8 @@ def check_properties(
     if present & HEADERS and _OWNER_NAME in header:
         encoded, header = split_off_header(header, OWNER)
         owner = None if encoded is None else _decode_owner(encoded)
+    if option := invalid_option(header):
+        raise errors.precondition_failed(f"invalid header '{option}': expected a number")
     has_attributes = expiration is not None or may_have_attributes(header)
     if has_attributes:
         _check_expiration_and_delay(header, expiration)

@@ -22,7 +22,17 @@ GROUP_ID: Final = "group-id"
 RATE_MIN: Final = 1e-9
 """The lowest rate per second. It keeps the time of the next start finite."""
 
+GROUP_MARKER: Final = b"-group"
+"""The name of `GROUP_HEADER`, and that of each option, contains these bytes."""
+
 _OPTION_PREFIX: Final = b"x-group-"
+_OPTIONS: Final = (
+    "x-group-limit",
+    "x-group-rate",
+    "x-group-rate-threshold",
+    "x-group-weight",
+    FIRST_HEADER,
+)
 _TEXT_TAGS: Final = b"Sx"
 _TEXT_START: Final = 5
 """The offset of the text in an encoded string, after its type tag and length."""
@@ -72,7 +82,7 @@ def encode_group_name(name: str) -> bytes:
 
 
 def read_options(header: bytes) -> GroupOptions:
-    """Return the group options in a content header. Invalid values count as missing."""
+    """Return the group options in a content header. A stored invalid value counts as missing."""
     if _OPTION_PREFIX not in header:
         return NO_OPTIONS
     rate = _positive_number(header, b"x-group-rate")
@@ -85,6 +95,13 @@ def read_options(header: bytes) -> GroupOptions:
     )
 
 
+def invalid_option(header: bytes) -> str | None:
+    """Return the name of a group option in a content header whose value is no number, if any."""
+    if _OPTION_PREFIX not in header:
+        return None
+    return next((name for name in _OPTIONS if math.isnan(_number(header, name.encode()))), None)
+
+
 def turns_groups_on(record: bytes) -> bool:
     """Return whether a stored message turns groups on in its queue.
 
@@ -95,13 +112,22 @@ def turns_groups_on(record: bytes) -> bool:
 
 
 def _positive_number(header: bytes, name: bytes) -> float:
-    """Return a header's value, which may be a numeric string, or 0 unless it is positive."""
+    number = _number(header, name)
+    return number if 0 < number < math.inf else 0.0
+
+
+def _number(header: bytes, name: bytes) -> float:
+    """Return a header's value, which may be a numeric string. It is 0 if absent, NaN if invalid."""
     try:
         encoded = find_header(header, name)
         value = decode_value(encoded) if encoded else None
-        if isinstance(value, str) and value.lower() == "true":
-            return 1.0  # STOMP and MQTT have only strings.
-        number = float(value) if isinstance(value, int | float | Decimal | str) else 0.0
-    except (AmqpError, ValueError):
+    except AmqpError:
+        return 0.0  # a malformed table has no options
+    if isinstance(value, str) and value.lower() in {"true", "false"}:
+        return float(value.lower() == "true")  # STOMP and MQTT have only strings.
+    if value is None:
         return 0.0
-    return number if 0 < number < math.inf else 0.0
+    try:
+        return float(value) if isinstance(value, int | float | Decimal | str) else math.nan
+    except ValueError:
+        return math.nan
