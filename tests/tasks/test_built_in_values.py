@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, Flag, IntEnum, StrEnum
+from typing import Any
 from uuid import UUID
 
 import pydantic
@@ -32,6 +33,7 @@ ACCEPT = serialization.content_types(["json", "msgpack", "yaml", "pickle"])
 Point = namedtuple("Point", "x y")  # noqa: PYI024
 Size = IntEnum("Size", "SMALL LARGE")
 Coat = StrEnum("Coat", "BROWN WHITE")
+Count = Enum("Count", "ONE")
 Access = Flag("Access", "READ WRITE")
 
 
@@ -95,6 +97,15 @@ def test_a_value_arrives_equal(app, serializer):
     assert math.isnan(arrived(app, (math.nan,), serializer=serializer)[0])
 
 
+@pytest.mark.parametrize("rest", [None, [1], {"a": [1]}, {"task": 1}])
+@pytest.mark.parametrize("last", [(1,), [(1,)], {1: 2}, {"a": (1,)}, {"a": [{1: 2}]}])
+def test_one_item_of_a_long_list_keeps_its_type(app, rest, last):
+    value = [*[rest] * 40, 7, last]
+
+    assert value == arrived(app, value)
+    assert TYPES_HEADER not in sent_call(app, value[:-1]).properties.headers
+
+
 def test_yaml_keeps_tuples(app):
     value = {"b": (1,), "a": [2], 3: {4}}
 
@@ -150,6 +161,37 @@ def test_annotations_apply_beside_tuples_and_numbers(app):
     request = message.decode(sent.properties, sent.body, ACCEPT)
 
     assert args == feed._convert_arguments(request.args, {})[0]
+
+
+@dataclass
+class Litter:
+    size: Count
+    born: list[int]
+
+
+@pytest.mark.parametrize("options", [{}, {"convert_values": True}])
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (Count, Count.ONE, None),
+        (dict[Count, Any], {Count.ONE: Status.PAID}, None),
+        (tuple[Hare, Count, Any], (Hare("hazel"), Count.ONE, {Count.ONE}), None),
+        (set[Count] | Hare, {Count.ONE}, None),
+        (list[timedelta], [timedelta(days=1)], None),
+        (Litter, {"size": Count.ONE, "born": range(2)}, Litter(Count.ONE, [0, 1])),
+        (Size, Count.ONE, Size.SMALL),
+    ],
+)
+def test_an_annotation_takes_what_is_already_rebuilt(app, options, annotation, value, expected):
+    def take(value): ...
+
+    take.__annotations__ = {"value": annotation, "return": annotation}
+    task = app.task(shared=False, **options)(take)
+    sent = sent_call(app, value)
+    args = message.decode(sent.properties, sent.body, ACCEPT).args
+
+    assert [expected or value] == [*task._convert_arguments(args, {})[0]]
+    assert (expected or value) == task._convert_result(args[0], on_misfit=pytest.fail)
 
 
 @pytest.mark.parametrize(

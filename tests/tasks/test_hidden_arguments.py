@@ -10,6 +10,8 @@ import trio
 
 from leveret.amqp.connection import Connection
 from leveret.tasks import App, chord
+from leveret.tasks.beat.leader import configured_entries
+from leveret.tasks.beat.scheduler import logged_name
 from leveret.tasks.calls.outbox.rows import serialize_call
 from leveret.tasks.exceptions import MaxRetriesExceededError
 from leveret.tasks.kombu.serialization import register, unregister
@@ -139,6 +141,16 @@ async def test_no_log_line_shows_an_argument(
     lines = [caplog.handler.format(record) for record in caplog.records]
     assert line_count == sum(CARD in line for line in lines)
     assert bool(line_count) == (CARD in repr([vars(record) for record in caplog.records]))
+
+
+@pytest.mark.parametrize("level", [logging.DEBUG, logging.INFO])
+def test_the_log_names_the_arguments_of_a_periodic_task_only_for_debugging(app, caplog, level):
+    caplog.set_level(level, "leveret.tasks")
+    app.add_periodic_task(60, app.signature("decline", [CARD]))
+
+    [name] = map(logged_name, configured_entries(app))
+
+    assert name == (f"decline({CARD!r})" if level == logging.DEBUG else "decline(...)")
 
 
 def test_a_periodic_task_is_renamed_when_the_settings_are_loaded():

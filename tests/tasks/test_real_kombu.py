@@ -43,7 +43,7 @@ def test_an_app_gives_out_kombus_objects_which_keep_our_urls_and_confirms():
         for connection in own, kombu.Connection(f"{nowhere},{own.host}/?name=hare"):
             with pytest.raises(MessageNacked):
                 for _ in range(5):
-                    connection.Producer(exchange="barn").publish(2, "hay")
+                    connection.Producer().publish(2, "hay", exchange="barn")
 
         with app.pool.acquire() as first:
             assert first.connected
@@ -108,30 +108,23 @@ def test_our_worker_takes_kombus_queues_consumers_and_serializers():
     """)
 
 
-def test_programs_for_our_subset_of_kombu_keep_working():
+def test_a_declared_queue_or_exchange_is_durable_unless_the_program_says_otherwise():
     run("""
-        with app.connection() as connection:
+        from leveret.tasks.kombu import Connection
+
+        url = f"amqp://{app.connection().host}"
+
+        with app.connection() as connection, Connection(url) as strict:
             channel = connection.channel()
             for name, options in ("hay", {}), ("oats", {"auto_delete": True}):
                 channel.queue_declare(name, **options)
-                connection.declare_queue(name, **options)
-                channel.exchange_declare(name, **options)
-                connection.declare_exchange(name, "direct", **options)
-            channel.declare(kombu.Queue("hay", kombu.Exchange("hay"), "dry"))
-            connection.Producer("hay", "dry").publish([1])
-            channel.basic_get("hay").requeue()
-            message = channel.basic_get("hay")
-            assert [1] == message.payload
-            message.ack()
-        with app.pool.acquire() as connection:
-            connection.publish(b"2", "hay")
-            assert b"2" == connection.get("hay").body
-        with app.connection(transport_options={"durable_by_default": False}) as connection:
-            assert 1 == connection.purge_queue("hay")
-            connection.channel().exchange_declare("brief", "direct")
-            connection.declare_exchange("brief", "direct", durable=False, auto_delete=True)
-        with app.connection() as connection:
-            connection.channel().exchange_declare("brief", "direct")
+                strict.declare_queue(name, **options)
+                channel.exchange_declare(name, "direct", **options)
+                strict.declare_exchange(name, "direct", **options)
+            with app.connection(transport_options={"durable_by_default": False}) as other:
+                other.channel().exchange_declare("brief", "direct")
+                strict.declare_exchange("brief", "direct", durable=False, auto_delete=True)
+                channel.exchange_declare("brief", "direct")
     """)
 
 
@@ -158,7 +151,7 @@ def test_only_a_failed_discovery_stops_the_start(tmp_path):
     """)
 
 
-def test_the_function_of_a_bound_task_can_be_called_with_or_without_the_task():
+def test_the_function_of_a_bound_task_is_a_method():
     run("""
         import inspect
 
@@ -167,8 +160,7 @@ def test_the_function_of_a_bound_task_can_be_called_with_or_without_the_task():
             return self, field
 
         wrapped = sow.__wrapped__
-        assert (sow, 7) == wrapped(7) == wrapped(7, 2) == wrapped(sow, 7)
-        assert ("mock", 7) == wrapped("mock", 7, 2) == wrapped(self="mock", field=7)
+        assert (sow, 7) == wrapped(7) == wrapped(7, 2)
         assert ("mock", 7) == wrapped.__func__("mock", 7)
         assert {wrapped} == {sow.run} and inspect.ismethod(wrapped)
     """)

@@ -237,6 +237,23 @@ async def test_a_text_that_the_broker_refuses_is_cut_and_repeats_no_task(
     assert ["alone", "chain", "chord", "retry", "retry"] == started
 
 
+@pytest.mark.parametrize("leveret_settings", [{"amqp.max_message_size_bytes": 20_000}])
+async def test_a_result_that_is_too_large_with_its_arguments_is_stored_without_them(
+    leveret_worker, autojump_clock
+):
+    app = App(backend="rpc://", set_as_current=False)
+    app.conf.result_extended = True
+
+    @app.task(shared=False)
+    async def shout(text):
+        return text.upper(), 1
+
+    async with leveret_worker(app):
+        result = await shout.send("a" * 15_000)
+
+        assert ("A" * 15_000, 1) == await result
+
+
 @pytest.mark.parametrize("leveret_settings", [{"amqp.max_message_size_bytes": 5_000}])
 @pytest.mark.parametrize("shape", ["chain", "chord"])
 async def test_follow_ups_that_are_too_large_after_a_failure_all_get_an_end(

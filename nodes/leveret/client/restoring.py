@@ -298,6 +298,8 @@ def _convert_key(data: object, kind: type) -> object:
 
 def convert_enum(data: object, kind: type[Enum]) -> Enum:
     """Return the member with this value, or raise ValidationError."""
+    if isinstance(data, kind):
+        return data
     if isinstance(data, str):  # JSON's keys are strings
         for member in kind:
             if member.value == data:

@@ -290,6 +290,8 @@ def _convert_with_msgspec(annotation: object, data: object) -> object:
     try:
         return msgspec.convert(data, annotation, str_keys=True, dec_hook=_convert_other_class)
     except msgspec.ValidationError as error:
+        if _has_members(data):  # msgspec takes an enum's value, but not its member
+            return _convert_with_msgspec(annotation, _without_members(data))
         reason, _, path = str(error).partition(" - at ")
         reason = re.sub(r"^(Invalid (?:enum )?value) .*", r"\1", reason, flags=re.DOTALL)
         field = path.rpartition("`$")[2].strip("`.")
@@ -299,6 +301,25 @@ def _convert_with_msgspec(annotation: object, data: object) -> object:
         raise ValidationError(reason, field) from None
     except AssertionError as error:  # from `__post_init__`; pydantic counts it as invalid, too
         raise _from_assertion(error) from None
+
+
+def _has_members(data: object) -> bool:
+    if isinstance(data, dict):
+        return any(map(_has_members, (*data, *data.values())))
+    if isinstance(data, list | tuple | set | frozenset):
+        return any(map(_has_members, data))
+    return isinstance(data, Enum | range)
+
+
+def _without_members(data: object) -> object:
+    if isinstance(data, Enum):
+        return _without_members(data.value)
+    if isinstance(data, dict):
+        return {_without_members(key): _without_members(item) for key, item in data.items()}
+    if isinstance(data, tuple):
+        return tuple(map(_without_members, data))
+    is_sequence = isinstance(data, list | set | frozenset | range)
+    return list(map(_without_members, data)) if is_sequence else data  # type: ignore[call-overload]
 
 
 def _from_assertion(error: AssertionError) -> ValidationError:

@@ -416,7 +416,7 @@ class Routes:
                     arguments=options.get("queue_arguments"),
                 )
                 if self.dialect.takes_all_queue_options:
-                    # An earlier release may have declared it without its options.
+                    # The queue may exist without these options, declared outside Celery mode.
                     full = Queue.from_dict(name, **{**options, "routing_key": queue.routing_key})
                     full = self._with_defaults(full)
                     queue = queue if full == queue else replace(full, fallback=queue)

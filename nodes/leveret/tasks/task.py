@@ -43,7 +43,6 @@ from .runtime.current import current_app, current_task
 from .runtime.runnable import RunnableTask
 from .runtime.validation import with_pydantic_validation
 from .signature import Signature, with_text_ids
-from .support.bound_function import BoundFunction
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -566,7 +565,7 @@ def task_from_function(
     task.__name__ = task.__qualname__ = function.__name__
     task.__wrapped__ = function
     if is_bound and dialects.current.binds_wrapped_function:
-        task.__wrapped__ = BoundFunction(MethodType(function, task))
+        task.__wrapped__ = MethodType(function, task)
     for option, value in options.items():
         if callable(value):
             task.set_option(option, value)

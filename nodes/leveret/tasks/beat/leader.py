@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
-from uuid import NAMESPACE_OID, uuid5
+from uuid import NAMESPACE_OID, uuid4, uuid5
 
 import trio
 
@@ -47,6 +47,7 @@ from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.message import to_utc
+from leveret.tasks.protocol.times import check_time, check_time_options
 from leveret.tasks.routing import Queue
 from leveret.tasks.schedules import (
     BaseSchedule,
@@ -67,6 +68,7 @@ from .scheduler import (
     Service,
     check_due,
     evaluate_lazy_arguments,
+    logged_name,
 )
 from .status import StatusReporter
 
@@ -124,6 +126,7 @@ def configured_entries(app: App) -> list[PeriodicEntry]:
 
     Raises:
         ImproperlyConfigured: an entry has no task, or no schedule.
+        ValueError: a time has no zone.
     """
     entries = []
     schedule = app.conf.beat_schedule
@@ -140,6 +143,8 @@ def configured_entries(app: App) -> list[PeriodicEntry]:
             raise ImproperlyConfigured(
                 f"the entry {name!r} of beat_schedule needs the key {missing[0]!r}"
             )
+        check_time("last_run_at", definition.get("last_run_at"))
+        check_time_options(definition.get("options") or {})
         entries.append(
             PeriodicEntry(
                 name,
@@ -177,6 +182,8 @@ class Beat:
         self._status = StatusReporter(app)
         self._started_at = clock.now()
         self._id = new_id()
+        self._secret = uuid4()
+        """Makes the task IDs of ticks unpredictable."""
         self._marker_message: Message | None = None
         """The newest marker. It stays in the queue, and tells the next term who was active."""
         self._active = trio.Event()
@@ -297,7 +304,7 @@ class Beat:
                 await message.ack()
 
     async def _repeat_until_active(self, publish_marker: Callable[[], Awaitable[None]]) -> None:
-        """Replace a marker that a purge, or a former scheduler of an older version, has dropped."""
+        """Replace a marker that a purge has dropped."""
         pause_s = STANDBY_POLL_INTERVAL_S
         while True:
             await trio.sleep(pause_s)
@@ -555,7 +562,7 @@ class Beat:
             return
         last_run = self._last_runs[entry.name]
         is_due, wait_s = check_due(
-            entry.name,
+            logged_name(entry),
             lambda: entry.schedule.is_due(_on_clock_of(entry.schedule, last_run)),
             self.app.conf.beat_max_loop_interval or INTERVAL_MAX_S,
         )
@@ -585,12 +592,14 @@ class Beat:
         except ClientError as error:
             if is_permanent(error):  # another try would only hold up all other entries
                 log.error(  # noqa: TRY400 - the traceback would add nothing
-                    "periodic task %s has failed, because it can't be sent: %s", entry.name, error
+                    "periodic task %s has failed, because it can't be sent: %s",
+                    logged_name(entry),
+                    error,
                 )
                 return True
             log.warning(
                 "periodic task %s could not be sent yet; trying again. Reason: %s",
-                entry.name,
+                logged_name(entry),
                 error,
             )
             await trio.sleep(STANDBY_POLL_INTERVAL_S)
@@ -598,7 +607,7 @@ class Beat:
         except Exception:
             log.exception(
                 "periodic task %s cannot be sent, because its entry in the schedule is invalid",
-                entry.name,
+                logged_name(entry),
             )
         return True
 
@@ -629,8 +638,8 @@ class Beat:
     ) -> None:
         """Send one tick, with a sequence number that is the same on all schedulers."""
         sequence = int(due.timestamp() * 1000)
-        # Derive the task ID from the tick, so that every scheduler computes the same ID.
-        id_ = str(uuid5(NAMESPACE_OID, f"{self.app.main}/{entry.name}/{sequence}"))
+        # A tick that this scheduler sends again keeps its ID, and so its unique key.
+        id_ = str(uuid5(self._secret, f"{entry.name}/{sequence}"))
         call = Signature(
             entry.task,
             evaluate_lazy_arguments(entry.args),
@@ -648,7 +657,7 @@ class Beat:
             if not batch.messages:  # the wrapper chose not to send it
                 return
         else:
-            batch.messages.append(self.app.outgoing(call, chain=()))
+            batch.messages.append(self.app._sender.message_for(call, ()))
         key = None
         if unique.may_have_key(self.app, call):
             key = unique.key_to_acquire(self.app, batch, call)
@@ -660,7 +669,7 @@ class Beat:
             log.info(
                 "skipped the periodic task %s, because task %s has the same unique key and has "
                 "not finished yet",
-                entry.name,
+                logged_name(entry),
                 holder.id,
             )
             return
@@ -675,14 +684,11 @@ class Beat:
         await transport.send(events)
         notify_published()
         self._status.last_runs_ms[entry.name] = int(clock.now().timestamp() * 1000)
-        log.info("sent the periodic task %s (%s)", entry.name, entry.task)
+        log.info("sent the periodic task %s (%s)", logged_name(entry), entry.task)
 
 
 async def _consume_alone(channel: Channel, queue: Queue) -> Deliveries:
-    """Consume a queue as soon as it has no other consumer, which might hold earlier changes.
-
-    An exclusive consumer would crash a former scheduler of an older version when it reconnects.
-    """
+    """Consume a queue as soon as it has no other consumer, which might hold earlier changes."""
     while (await declare_bound_queue(channel, queue)).consumer_count:  # noqa: ASYNC110 - no event
         await trio.sleep(RETAKE_INTERVAL_S)
     deliveries = channel.consume(queue.name, prefetch=0, arguments=NO_TIMEOUT_CONSUMER_ARGUMENTS)
@@ -711,7 +717,7 @@ def _next_due_after(entry: PeriodicEntry, timestamp: datetime) -> datetime:
     except Exception as error:  # noqa: BLE001 - one broken custom schedule must not stop the others
         log.error(  # noqa: TRY400
             "periodic task %s will no longer be sent, because its schedule has an error: %s",
-            entry.name,
+            logged_name(entry),
             error,
         )
         return NEVER

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self
 
 from leveret.tasks import signals
 from leveret.tasks.config.configuration import import_by_name
+from leveret.tasks.config.dialects import may_log_values
 from leveret.tasks.endpoint.given_connections import require_own_broker
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.runtime.current import app_or_default
@@ -68,6 +69,13 @@ def evaluate_lazy_arguments(arguments: Any) -> Any:
     if isinstance(arguments, Mapping):
         return dict(zip(arguments, evaluate_lazy_arguments(arguments.values()), strict=True))
     return [one() if isinstance(one, BeatLazyFunc) else one for one in arguments or ()]
+
+
+def logged_name(entry: Any) -> str:
+    """Return an entry's name for the log. An unnamed entry is called after its arguments."""
+    name = str(entry.name)
+    is_call = name.startswith(f"{entry.task}(") and bool(entry.args or entry.kwargs)
+    return f"{entry.task}(...)" if is_call and not may_log_values(log) else name
 
 
 def check_due(
@@ -286,7 +294,7 @@ class Scheduler:
         """Rebuild the heap with the next due time of each entry."""
         self._heap = []
         for entry in self.schedule.values():
-            is_due, wait_s = check_due(entry.name, entry.is_due, self.max_interval)
+            is_due, wait_s = check_due(logged_name(entry), entry.is_due, self.max_interval)
             due_at = self._when(entry, 0 if is_due else wait_s)
             self._heap.append(event_t(due_at, _EVENT_PRIORITY, entry))
         heapq.heapify(self._heap)
@@ -301,7 +309,9 @@ class Scheduler:
         check_at, priority, entry = self._heap[0]
         if (pause_s := check_at - self._when(entry, 0)) > 0:
             return min(pause_s, self.max_interval)
-        is_due, wait_s = check_due(entry.name, partial(self.is_due, entry), self.max_interval)
+        is_due, wait_s = check_due(
+            logged_name(entry), partial(self.is_due, entry), self.max_interval
+        )
         heap = self._heap  # a subclass may reset the attribute when it reloads its entries
         heapq.heappop(heap)
         next_entry = self.reserve(entry) if is_due else entry
@@ -322,11 +332,11 @@ class Scheduler:
 
     def apply_entry(self, entry: ScheduleEntry, producer: object = None) -> None:
         """Send an entry's task; a failure is logged."""
-        log.info("sending the periodic task %s (%s)", entry.name, entry.task)
+        log.info("sending the periodic task %s (%s)", logged_name(entry), entry.task)
         try:
             self.apply_async(entry, producer=producer, advance=False)
         except Exception:
-            log.exception("periodic task %s could not be sent", entry.name)
+            log.exception("periodic task %s could not be sent", logged_name(entry))
 
     def apply_async(
         self,
@@ -352,7 +362,7 @@ class Scheduler:
             return self.send_task(entry.task, *call, **entry.options)
         except Exception as error:
             raise SchedulingError(
-                f"could not send the periodic task {entry.name}: {error}"
+                f"could not send the periodic task {logged_name(entry)}: {error}"
             ) from error
         finally:
             self._tasks_since_sync += 1

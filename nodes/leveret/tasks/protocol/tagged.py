@@ -23,6 +23,7 @@ from leveret.client.type_tags import (
     SEQUENCES,
     Tag,
     container_tag,
+    describe,
     is_builtin,
     short_name,
 )
@@ -100,7 +101,7 @@ def rebuild(data: Any, tag: Tag | None) -> Any:
         }
     elif type(data) is list and tag.kind == "range":
         step = data[1] - data[0] if len(data) > 1 else 1
-        return range(data[0], data[-1] + step, step) if data else range(0)
+        return range(data[0], data[0] + step * len(data), step) if data else range(0)
     elif tag.kind in LEAVES:
         return convert(data, LEAVES[tag.kind])
     elif (member := _find_member(data, tag)) is not None and member != data:
@@ -143,6 +144,8 @@ def untag(value: Any) -> tuple[Any, Tag | None]:
 def _received_tag(value: object) -> Tag | None:
     if isinstance(value, Tagged):
         return value.tag
+    if isinstance(value, Enum) and not isinstance(value, str | int):  # `rebuild` has found it
+        return describe(value)
     tag = container_tag(value, _received_tag) if type(value) in _CONTAINERS else None
     return tag if has_typed_parts(tag) else None
 

@@ -7,9 +7,11 @@ number that is a key. Other tags name only typed values, and the containers arou
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from itertools import chain, compress
 from typing import Any, Final
 from uuid import UUID
 
@@ -22,24 +24,43 @@ from .tagged import SERIALIZED_WITH_TYPE, SIGNATURE_KEYS, Tagged, has_typed_part
 _KEPT_TYPES: Final = PLAIN_TYPES | {bytes, datetime, date, time, UUID, Decimal}
 """The serializers restore these by themselves, except as keys."""
 _TEXT: Final = frozenset({str})
+_LIST: Final = frozenset({list})
+_LIST_AND_TUPLE: Final = frozenset({list, tuple})
+_SHORT_LIST_MAX: Final = 32
 _PLAIN_TUPLE: Final = Tag("tuple")
 
 
 def needs_no_tags(value: object, *, is_exact: bool) -> bool:
     """Return whether a value is plain data. This is much faster than to look for its tags."""
-    key_types = _TEXT if is_exact else PLAIN_TYPES
+    sequence_types = _LIST if is_exact else _LIST_AND_TUPLE
     pending: list[Any] = [value]
+    keys: list[object] = []
     for one in pending:
         kind = type(one)
         if kind in _KEPT_TYPES:
             continue
-        if kind is dict and key_types.issuperset(map(type, one)):
+        if kind is dict:
+            keys += one
             pending += (_with_listed_args(one) if "task" in one else one).values()
-        elif kind is list or (kind is tuple and not is_exact):
-            pending += one
-        else:
+        elif kind not in sequence_types:
             return False
-    return True
+        elif len(one) <= _SHORT_LIST_MAX:
+            pending += one
+        # Most long lists have items of one kind. Those need no loop in Python.
+        elif not (kinds := set(map(type, one)) - _KEPT_TYPES):
+            continue
+        elif kinds <= sequence_types:
+            pending.append(list(chain.from_iterable(_only(kinds, one))))
+        elif kinds == {dict} and "task" not in (names := set().union(*_only(kinds, one))):
+            keys += names
+            pending.append(list(chain.from_iterable(map(dict.values, _only(kinds, one)))))
+        else:
+            pending += one
+    return (_TEXT if is_exact else PLAIN_TYPES).issuperset(map(type, keys))
+
+
+def _only(kinds: set[type], items: Iterable[Any]) -> Iterator[Any]:
+    return compress(items, map(kinds.__contains__, map(type, items)))
 
 
 def _with_listed_args(mapping: dict[Any, Any]) -> dict[Any, Any]:

@@ -13,6 +13,7 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from enum import Enum
 from types import MethodType, NoneType, UnionType
 from typing import Any, Final, Union
 from weakref import WeakKeyDictionary
@@ -20,13 +21,14 @@ from weakref import WeakKeyDictionary
 from leveret.client import typed_values
 from leveret.client.restoring import restore
 from leveret.client.round_trips import find_change
-from leveret.client.type_tags import InvalidInstance, Tag, ValueChanged
+from leveret.client.type_tags import PLAIN_TYPES, InvalidInstance, Tag, ValueChanged
 from leveret.client.typed_values import ValidationError
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, untag
 from leveret.tasks.support.introspection import signature_of
 
 CACHED_CONVERTERS_MAX: Final = 1024
+_PLAIN_CLASSES: Final = (*SERIALIZED_WITH_TYPE, *PLAIN_TYPES, bytes, range, timedelta, Enum)
 
 MisfitHandler = Callable[[Any, ValidationError], object]
 
@@ -210,7 +212,8 @@ def _converter(annotation: object, *, strict: bool) -> Callable[[object, Tag | N
 def _find_typed_change(sent: Any, received: Any, path: str) -> str:
     """Return how a typed value in `sent` has changed. Plain data may become anything."""
     if typed_values.is_typed_class(type(sent)):
-        is_converted = isinstance(sent, SERIALIZED_WITH_TYPE) or _is_plain(received)
+        is_typed = isinstance(received, Enum | timedelta) or not _is_plain(received)
+        is_converted = isinstance(sent, SERIALIZED_WITH_TYPE) or not is_typed
         return "" if is_converted else find_change(sent, received, path)
     if isinstance(sent, dict) and isinstance(received, dict):
         sent = list(sent.items())
@@ -243,12 +246,12 @@ def _has_typed_keys(annotation: object) -> bool:
 
 
 def _is_plain(value: object) -> bool:
-    """Return whether a value has only the types that JSON or MessagePack produce."""
+    """Return whether a value has only the types that arrive without an annotation."""
     if isinstance(value, dict):
         return all(map(_is_plain, value.values()))
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | set | frozenset):
         return all(map(_is_plain, value))
-    return isinstance(value, (str, int, float, bytes, NoneType, *SERIALIZED_WITH_TYPE))
+    return isinstance(value, _PLAIN_CLASSES)
 
 
 def with_pydantic_validation(

@@ -1,10 +1,12 @@
-"""Cuts the results of failed tasks, step by step, until the broker accepts their size."""
+"""Cuts what results have only for display, step by step, until the broker accepts their size."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, Final
 
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol.results import STATE_HEADER
 from leveret.tasks import states
 from leveret.tasks.endpoint.batch import OutgoingMessage, is_call
 from leveret.tasks.protocol import serialization
@@ -16,10 +18,33 @@ LAST_TEXT_LENGTH: Final = 100
 
 def cut_results(messages: list[OutgoingMessage]) -> list[OutgoingMessage] | None:
     """Apply the mildest cut that has an effect. Return None if there is nothing left to cut."""
+    if (briefer := list(map(_without_arguments, messages))) != messages:
+        return briefer
     for cut in _cut_attributes, _cut_text, _cut_details, _cut_all_but_class:
         if (briefer := [_apply(cut, outgoing) for outgoing in messages]) != messages:
             return briefer
     return None
+
+
+def _without_arguments(outgoing: OutgoingMessage) -> OutgoingMessage:
+    """Drop the copy of the arguments from a state that isn't a failure."""
+    properties = outgoing.properties
+    headers = dict(properties.headers or {})
+    state = headers.get(STATE_HEADER)
+    if state is None or state in states.EXCEPTION_STATES or is_call(outgoing):
+        return outgoing
+    content_type = str(properties.content_type)
+    accept = frozenset({content_type})
+    content = serialization.decode(
+        content_type, outgoing.body, accept, headers.pop(TYPES_HEADER, None)
+    )
+    if not (content.get("args") or content.get("kwargs")):
+        return outgoing
+    content |= {"args": None, "kwargs": None}
+    encoded = serialization.encode(content, content_type)
+    properties = properties.copy()
+    properties.headers = {**headers, **serialization.type_headers(content, encoded)}
+    return outgoing._replace(properties=properties, body=encoded.body)
 
 
 def _apply(cut: Callable[[dict[str, Any]], None], outgoing: OutgoingMessage) -> OutgoingMessage:

@@ -531,8 +531,8 @@ class StepExecutor:
         }
         if self._tenant:
             options["headers"] = tenants.to_headers(self._tenant) | (options.get("headers") or {})
-        outgoing = app.outgoing(
-            Signature(step.name, call.args, call.keywords, options, app=app), chain=()
+        outgoing = app._sender.message_for(
+            Signature(step.name, call.args, call.keywords, options, app=app), ()
         )
         assert outgoing.properties.headers is not None
         assert self._history.start is not None

@@ -40,6 +40,7 @@ from .rows import (
     finish_call,
     own_drafts,
 )
+from .stored import own_numbers
 from .stored_messages import decode_batch, encode_batch, with_reply_to
 from .table import Columns, OutboxTable, Row
 
@@ -257,9 +258,8 @@ def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     refresh_delays(batch.messages)
     messages = list(batch.messages)
     if key is None:
-        if batch.numbers is None and ID_KEY in stored:  # 1.4.0 gave each row its own publisher
-            publisher = f"outbox/{stored[ID_KEY]}/0"
-            batch.numbers = ReservedNumbers(publisher, first=1, stop=1 + CHUNK_MESSAGES_MAX)
+        if batch.numbers is None and ID_KEY in stored:
+            batch.numbers = own_numbers(stored[ID_KEY])
         app._sender.publish(batch)
         return messages
     try:

@@ -21,8 +21,8 @@ from leveret.tasks.endpoint.urls import add_url_parameters, is_amqp_url, split_u
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 
 from .confirms import defer_deliveries_during_publishes
+from .durability import DURABLE_OPTION
 from .frames import refuse_large_frames
-from .legacy import DURABLE_OPTION
 
 _HOSTS_OPTION: Final = "leveret_hosts"
 """An entry in kombu's `ssl`: a URL with the names that py-amqp's own TLS context must check."""

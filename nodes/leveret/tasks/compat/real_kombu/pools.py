@@ -7,8 +7,6 @@ from typing import Any, Final
 
 from kombu import connection, pools
 
-from .legacy import close_client
-
 CONNECTIONS_MAX: Final = 1_000
 """The size of a pool. Each running task may need a connection, which is opened on first use."""
 
@@ -28,11 +26,6 @@ class ConnectionPool(connection.ConnectionPool):  # type: ignore[misc]
                     return resource
         resource.collect()
         return self.new()
-
-    def release(self, resource: Any) -> None:
-        """Take a connection back."""
-        close_client(resource)
-        super().release(resource)
 
 
 def producer_pool(template: Any) -> Any:

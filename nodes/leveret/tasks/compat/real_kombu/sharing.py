@@ -16,7 +16,7 @@ from leveret.tasks.kombu import serialization as own_registry
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE
 
-from .legacy import extend_kombu
+from .durability import declare_durable_by_default
 
 _BUILT_IN: Final = frozenset({"json", "msgpack", "pickle", "yaml", "text", "raw"})
 """Each library keeps its own version of these serializers."""
@@ -32,7 +32,7 @@ def share() -> None:
     _share_exceptions()
     _share_serializers()
     _share_json_types()
-    extend_kombu()
+    declare_durable_by_default()
     routing.Exchange.__bases__ += (kombu.Exchange,)  # kombu's `Queue` drops any other exchange
 
 
