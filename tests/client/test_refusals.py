@@ -7,6 +7,7 @@ import pytest
 from leveret.broker.connections.server_info import ServerInfo
 from leveret.client import (
     ConnectFailed,
+    Consumer,
     InvalidArgument,
     MessageTooLarge,
     Misuse,
@@ -182,3 +183,14 @@ async def test_a_broker_without_all_extensions_is_refused(
     monkeypatch.setattr(ServerInfo, "properties", property(lambda info: own(info) | announced))
     with pytest.raises(ConnectFailed, match=remedy):
         await connect(leveret_broker.url).__aenter__()
+
+
+async def test_a_handler_whose_class_cannot_be_found_is_refused(leveret_broker):
+    async def typed(order: "Order", message): ...  # noqa: F821
+
+    async def plain(order: "Mapping[str, Any]", message: "Message"): ...  # noqa: F821
+
+    async with connect(leveret_broker.url) as connection:
+        Consumer(connection, "orders", plain)
+        with pytest.raises(Misuse, match="'Order' of the handler's parameter 'order'"):
+            Consumer(connection, "orders", typed)

@@ -8,7 +8,10 @@ from __future__ import annotations
 import heapq
 import inspect
 import logging
+import re
 import traceback
+import typing
+from collections import abc
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
@@ -29,7 +32,7 @@ from . import fallback, outcomes
 from .any_client import AnyChannel, completed
 from .decoding import Decoder, Undecodable
 from .durations import limit_or_inf
-from .errors import ClientError, NotFound
+from .errors import ClientError, Misuse, NotFound
 from .outcomes import Attempt, attempt_count, is_superseded
 from .serializers import DEFAULT_SERIALIZERS
 from .typed_values import annotations_of
@@ -47,6 +50,10 @@ H = TypeVar("H", bound=Callable[..., object])
 
 log = logging.getLogger("leveret.client")
 
+_PLAIN_TYPE_NAMES: Final = frozenset(
+    (*typing.__all__, *abc.__all__, "None", "bool", "dict", "float", "int", "list", "object", "str")
+)
+"""The names in annotations that decoded JSON already fits."""
 _UNKEPT_DELAY_MIN_S: Final = 1.0
 _STOP_CHECK_S: Final = 0.25
 _COUNTS_MAX: Final = 10_000
@@ -111,12 +118,25 @@ class ConsumerStatistics:
 
 
 def _value_annotation(handler: Callable[..., object]) -> object:
-    """Return the annotation of a handler's first parameter, or `object` if it has none."""
+    """Return the annotation of a handler's first parameter, or `object` if it has none.
+
+    Raises:
+        Misuse: it names a class that can't be found, so the handler would get another type.
+    """
     try:
-        name = next(iter(inspect.signature(handler).parameters), "")
-    except (TypeError, ValueError, NameError):  # a built-in, or an unresolvable annotation
+        first = next(iter(inspect.signature(handler).parameters.values()))
+    except (TypeError, ValueError, NameError, StopIteration):  # for example a built-in
         return object
-    return annotations_of(handler).get(name, object)
+    resolved = annotations_of(handler)
+    if first.name not in resolved and isinstance(first.annotation, str):
+        names = set(re.findall(r"[^\W\d]\w*", first.annotation))
+        if not names <= _PLAIN_TYPE_NAMES:
+            raise Misuse(
+                f"the annotation {first.annotation!r} of the handler's parameter {first.name!r} "
+                "can't be resolved, so messages can't be converted to it. Define or import its "
+                "classes at the top of the module, outside `if TYPE_CHECKING`"
+            )
+    return resolved.get(first.name, object)
 
 
 def log_failure(queue: str, failures: int, error: Exception) -> None:

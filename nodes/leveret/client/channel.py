@@ -716,7 +716,7 @@ class Channel(ChannelDeclarations):
 
         Raises:
             NotFound: the stream doesn't exist.
-            PreconditionFailed: an argument is invalid, or not all nodes are upgraded yet.
+            PreconditionFailed: an argument is invalid.
             Misuse: the broker doesn't support keys.
 
         Examples:
