@@ -20,6 +20,7 @@ from uuid import UUID
 
 from leveret.client.type_tags import ValueChanged
 from leveret.client.typed_values import ValidationError
+from leveret.common.backoff import doubled
 from leveret.task_protocol import clock
 from leveret.task_protocol.calls import truncated_repr
 from leveret.task_protocol.ids import id_text
@@ -49,8 +50,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
-_DOUBLINGS_MAX: Final = 100
-"""Enough to reach any `retry_backoff_max`, and too few to overflow a float."""
 _EAGER_SNOOZES_MAX: Final = 1_000
 _rng = Random()  # noqa: S311 - for the jitter of retries
 
@@ -598,7 +597,7 @@ class RunnableTask(Generic[P, R, T]):
         maximum = math.inf if self.retry_backoff_max is None else float(self.retry_backoff_max)
         if dialects.current.backs_off_whole_seconds:
             factor = max(factor // 1, 1.0)
-        limit = max(min(factor * 2.0 ** min(retries, _DOUBLINGS_MAX), maximum), 0.0)
+        limit = max(doubled(factor, maximum, retries), 0.0)
         if dialects.current.backs_off_whole_seconds:
             limit //= 1
         return float(_rng.randrange(int(limit) + 1)) if self.retry_jitter else limit
