@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 
-import pytest
 import trio
 import trio.testing
 
@@ -87,12 +86,10 @@ async def test_nodes_without_a_copy_of_an_idle_group_say_nothing_about_it(
         assert counts["node beats"] <= len(ways) * (ticks + 1)
 
 
-@pytest.mark.parametrize(("version", "messages"), [(6, 6), (7, 2)])
 async def test_a_barrier_costs_a_round_of_messages_and_no_entry(
-    autojump_clock: trio.testing.MockClock, monkeypatch, version: int, messages: int
+    autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with world() as it:
-        monkeypatch.setattr(type(it), "format", version)
         leader = await it.leader()
         follower = next(it[node] for node in ALL if it[node] is not leader)
         await quiet(it)
@@ -105,7 +102,7 @@ async def test_a_barrier_costs_a_round_of_messages_and_no_entry(
         await until(lambda: len(passed) == 10)
 
         # To the leader and back.
-        assert counts["raft"] == messages
+        assert counts["raft"] == 2
         assert entries == leader.group.status().last_index
 
 

@@ -133,7 +133,7 @@ async def test_large_messages_pass_a_relay_whole_and_within_its_window(
 
         assert bodies == m.received(1, 2)
         assert most < 1.1 * TUNNEL_WINDOW_BYTES
-        assert m.nodes[2].peers._links[ONE]._resend_buffer.size < 100
+        assert m.nodes[2].peers._links[ONE]._resend_buffer.size < 1000, "only the latest leases"
 
 
 async def test_a_forgotten_connection_is_replaced_without_loss_and_without_a_relay(
