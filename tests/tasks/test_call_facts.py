@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from leveret.tasks import Exchange, Queue
+from leveret.tasks import Exchange, Queue, Task
 from leveret.tasks.exceptions import Reject
 from leveret.testing import broker
 from leveret.testing.tasks import worker
@@ -65,3 +65,27 @@ async def test_counts_and_queue_follow_a_call_through_retry_snooze_and_dead_lett
         (1, 1, "dead"),
         (2, 1, "dead"),
     ] == seen
+
+
+async def test_the_last_outcome_that_hooks_hear_of_is_the_calls(app):
+    heard = []
+
+    class Listening(Task):
+        def on_success(self, *_):
+            heard.append("SUCCESS")
+
+        def on_failure(self, *_):
+            heard.append("FAILURE")
+
+    @app.task(base=Listening)
+    async def pack():
+        return "x" * 20_000
+
+    settings = {"amqp.max_message_size_bytes": 10_000}
+    async with broker(settings=settings) as node, worker(app, node.url):
+        result = await pack.send()
+        await trio.sleep(10)
+
+        assert ["SUCCESS", "FAILURE"] == heard
+        with pytest.raises(Exception, match=r"10,?000"):
+            await result

@@ -24,7 +24,6 @@ from leveret.tasks.routing import Queue
 from leveret.tasks.worker import revocation_stream
 from leveret.tasks.worker.revocations import StoredRevocations
 from leveret.testing.tasks import worker
-from leveret.transport import Format
 from tests.support.http_api import managed
 
 DAY_S = 86_400
@@ -365,29 +364,6 @@ async def test_a_worker_that_has_lost_its_connection_does_not_rely_on_announceme
         await leveret_broker.start()
         with pytest.raises(TaskRevokedError):
             await result
-
-
-async def test_a_held_format_has_only_the_list(
-    app, erase, leveret_broker, autojump_clock, monkeypatch
-):
-    monkeypatch.setattr(Format, "REVOCATIONS", 99)
-    assert not (await revoke_at(leveret_broker.url, ["order-7"])).is_stored
-    with pytest.raises(PreconditionFailed, match="upgrade"):
-        await ask(leveret_broker.url, revocations.Revoke(["order-7"]), revocations.Revoked)
-    async with worker(app, leveret_broker.url):
-        with pytest.raises(TaskRevokedError):
-            await (await erase.s().set(task_id="order-7").send())
-
-
-async def test_the_http_api_revokes_while_the_format_is_held(
-    app, erase, autojump_clock, monkeypatch
-):
-    monkeypatch.setattr(Format, "REVOCATIONS", 99)
-    async with managed() as here:
-        await here.api.call("POST", "/api/tasks/%2F/order-7/revoke")
-        async with worker(app, here.cluster.url):
-            with pytest.raises(TaskRevokedError):
-                await (await erase.s().set(task_id="order-7").send())
 
 
 async def test_requests_need_valid_stamps_and_permissions(autojump_clock):

@@ -377,6 +377,21 @@ def fail_externally(
         )
 
 
+def report_late_failure(task: AnyTask, request: Request, result: TaskResult) -> None:
+    """Call the hooks for a failure that came after the task's hooks had heard of another outcome.
+
+    They can't retry the call any more.
+    """
+    error = result.value
+    info = ExceptionInfo(error, result.traceback or "")
+    call = request.id, request.args, request.kwargs
+    details = {"exception": error, "traceback": error.__traceback__, "einfo": info}
+    with _CurrentTaskScope(task, request.copy(called_directly=True)):
+        if text := _call_hook(request, task.on_failure, error, *call, info):
+            log.error("task %s[%s] has failed,%s", request.task, request.id, text)
+        signals.task_failure.send(task, **_call_fields(request), **details)
+
+
 def check_serializable(task: AnyTask, request: Request, value: object) -> None:
     """Raise the serializer's error if a value that the task reports couldn't be stored."""
     if task.app.result_destination(request.reply_to) is not None or request.chord:

@@ -34,7 +34,7 @@ from leveret.tasks.exceptions import (
     Reject,
     WorkerLostError,
 )
-from leveret.tasks.execution.runner import TaskResult
+from leveret.tasks.execution.runner import TaskResult, report_late_failure
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.task import Task
@@ -53,7 +53,7 @@ from .finalizer import TaskFinalizer
 from .held_messages import RequeueMessage
 from .mailbox import TakenOver
 from .ownership import TaskOwnership
-from .pools import fail_abandoned_task
+from .pools import fail_abandoned_task, thread_pool
 from .retries import describe_retry
 from .timing import REVOCATIONS_TIMEOUT_S
 from .unknown_tasks import UnknownTasks
@@ -333,6 +333,10 @@ class ResultReporter:
             "could not send the result or the follow-up tasks of task %s, so it fails",
             task_label(request),
         )
+        if task is not None:
+            await thread_pool.run_sync_in_thread(
+                partial(report_late_failure, task, request, failure)
+            )
         return await self._report_result(task, request, failure, attempt, is_rejected=is_rejected)
 
     def _announce_success(self, request: Request, task: Any, result: TaskResult) -> None:

@@ -457,8 +457,8 @@ class Worker(WorkerState):
             if connection.is_connected or self.registry.active:
                 since = trio.current_time()
         log.warning(
-            "the worker is stopping, but cannot reach the broker. The results that it has not "
-            "sent yet are lost"
+            "the worker is stopping, but cannot reach the broker. The tasks whose results it has "
+            "not sent will run again, unless they were acknowledged early"
         )
         scope.cancel()
 
