@@ -83,15 +83,14 @@ async def test_a_hanging_step_is_named_but_one_with_heartbeats_is_not(app) -> No
         assert {} == await listed(here, 160)
 
 
-async def test_locks_and_chords_are_listed_only_if_their_tasks_are_lost(app) -> None:
+async def test_chords_are_listed_only_if_their_tasks_are_lost(app) -> None:
     app.conf.task_acks_late = False
     work = app.tasks["work"]
     async with managed(3) as here, worker(app, here.cluster.url), trio.open_nursery() as nursery:
         for context in here.parts.values():
             nursery.start_soon(watch_problems, context)
         await trio.sleep(5)
-        for number, options in enumerate([{"queue": "purged"}, {"countdown": 900}, {}]):
-            await work.s(20, 7).set(unique_key=str(number), **options).send()
+        for options in [{"queue": "purged"}, {"countdown": 900}, {}]:
             await chord([work.s(0), work.s(20, 7).set(**options)], work.si(0)).send()
         late = work.s(0).set(countdown=900)
         await chord([work.s(0), late.clone() | work.si(0)], work.si(0)).send()
@@ -100,7 +99,7 @@ async def test_locks_and_chords_are_listed_only_if_their_tasks_are_lost(app) -> 
         await here.api.call("DELETE", "/api/queues/%2F/purged/contents")
 
         found = await listed(here, 130)
-        assert ["failed_calls", "stale_lock", "stuck_chord"] == sorted(kind for kind, _ in found)
+        assert ["failed_calls", "stuck_chord"] == sorted(kind for kind, _ in found)
         for kind, name in found.keys() - {("failed_calls", "celery")}:
             remedy = found[kind, name]["remedy"]
             assert remedy.index("leveret inspect") < remedy.index("delete_queue")

@@ -1,4 +1,4 @@
-"""An index of the waiting tasks that runs, locks and chords depend on, in a node's queues.
+"""An index of the waiting tasks that runs and chords depend on, in a node's queues.
 
 It is built on demand, and reads each message only once.
 """
@@ -106,16 +106,15 @@ class StepTaskIndex:
 
 
 def _awaited_ids(header: bytes, octets: bytes) -> set[str]:
-    """Return the IDs in a task's message that a run, a chord or a lock may wait for."""
+    """Return the IDs in a task's message that a run or a chord may wait for."""
     ids = set()
     if QUEUE_PREFIX.encode() in octets or b"chord_size" in octets:
         # The ID may be in the body, for example if the step is the end of a chain.
         ids = {id_.decode() for id_ in _UUID.findall(octets)}
     # An encoded header is the length of its name, the name, and a type, such as S for a string.
-    for encoded_name, id_header in (b"\x05groupS", "group"), (b"\x08x-unique", "id"):
-        if encoded_name in header:
-            with suppress(AmqpError):
-                ids.add(str(HeaderEditor(header).get(id_header)))
+    if b"\x05groupS" in header:
+        with suppress(AmqpError):
+            ids.add(str(HeaderEditor(header).get("group")))
     if b"\x0bcompressionS" in header:
         ids.add(ANY_GROUP)
     return ids

@@ -15,7 +15,7 @@ const LEVELS = Object.keys(BADGE_BY_LEVEL);
 function linkOf({ kind, vhost, subject }) {
   if (kind.startsWith("failed_calls")) return ["Show the failed calls", pageUrl(["tasks"], { vhost })];
   if (kind.endsWith("_runs") || kind === "hanging_step") return ["Show the runs", pageUrl(["workflows"], { vhost, workflow: subject, state: { failed_runs: "failure", expiring_runs: "failure", paused_runs: "paused" }[kind] ?? "running" })];
-  if (["backlog", "dead_letters", "dropped", "endless_retries", "stalled_reader", "unknown_task", "stale_lock", "stuck_chord"].includes(kind) || kind.startsWith("queue_")) return ["Show the queue", pageUrl(["queues", vhost, subject])];
+  if (["backlog", "dead_letters", "dropped", "endless_retries", "stalled_reader", "unknown_task", "stuck_chord"].includes(kind) || kind.startsWith("queue_")) return ["Show the queue", pageUrl(["queues", vhost, subject])];
   if (kind === "silent_worker") return ["Show the workers", pageUrl(["tasks"], { vhost })];
   if (kind === "hanging_task") return ["Show the tasks", pageUrl(["tasks"], { vhost })];
   if (kind.startsWith("policy_") && !subject.startsWith("operator ")) return ["Show the policies", pageUrl(["policies"])];

@@ -24,6 +24,8 @@ def from_headers(headers: Mapping[str, Any]) -> str:
     if not (schema := headers.get(_HEADER)):
         return ""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if not getattr(settings, "configured", True):  # reading a setting would raise
+        settings = None
     return "" if schema == getattr(settings, "PUBLIC_SCHEMA_NAME", "public") else str(schema)
 
 

@@ -1,4 +1,4 @@
-"""Finds the unique locks and the chords that wait for a task that no longer exists.
+"""Finds the chords that wait for a task that no longer exists.
 
 This reads all waiting tasks, so it only begins after some queue has dropped messages.
 """
@@ -6,13 +6,9 @@ This reads all waiting tasks, so it only begins after some queue has dropped mes
 from __future__ import annotations
 
 import shlex
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from leveret.actors import paced
-from leveret.amqp.delivery import Record
-from leveret.amqp.properties import raw_correlation_id
-from leveret.broker.queues.interfaces import read_record
 from leveret.catalog.model import Queue
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
@@ -20,28 +16,21 @@ from leveret.management.operations.operation import operation
 from leveret.management.operations.problem_state import Problem
 from leveret.management.operations.task_index import ANY_GROUP
 from leveret.management.operations.workflows.step_tasks import RPC_TIMEOUT_S, missing_tasks
-from leveret.storage import StorageError
-from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX
+from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
 from leveret.task_protocol.work_reports import RUNNING_GROUP
 
 DROP_MARGIN_MS: Final = 60_000
-"""How long a lock or a chord may have existed before a search first saw it."""
-LOCK_GRACE_MS: Final = 14_000
-"""How long a lock's task must be missing. A running task gets its lease within 10 s."""
+"""How long a chord may have existed before a search first saw it."""
 CHORD_GRACE_MS: Final = 74_000
 """Workers report the group of a running task only after a minute."""
 
 
 class _Wait(NamedTuple):
-    """A lock or a chord, the ID of its task or group, and how many messages it has received."""
+    """A chord, the ID of its group, and how many parts it has received."""
 
     queue: Queue
     id: str
     received: int
-
-    @property
-    def is_chord(self) -> bool:
-        return self.queue.name.startswith(CHORD_QUEUE_PREFIX)
 
 
 @operation(name="node latest_drops")
@@ -55,7 +44,7 @@ async def latest_local_drops(context: NodeContext, vhosts: list[str]) -> dict[st
 
 
 class LostTaskFinder:
-    """Watches the locks and chords that this node leads."""
+    """Watches the chords that this node leads."""
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
@@ -73,23 +62,22 @@ class LostTaskFinder:
         self._missing_since_ms = {
             wait: self._missing_since_ms.get(wait, now_ms)
             async for wait in paced(waits)
-            if wait.id in missing and (ANY_GROUP in missing or not wait.is_chord)
+            if wait.id in missing and ANY_GROUP in missing
         }
         return {
             wait.queue.uid: _describe(wait, since_ms)
             async for wait, since_ms in paced(self._missing_since_ms.items())
-            if now_ms - since_ms > (CHORD_GRACE_MS if wait.is_chord else LOCK_GRACE_MS)
+            if now_ms - since_ms > CHORD_GRACE_MS
         }
 
     async def _lasting_queues(self, now_ms: int) -> list[Queue]:
-        """Return the locks and chords that the previous search has seen too."""
+        """Return the chords that the previous search has seen too."""
         services = self._context.services
         known = self._first_seen_ms
         queues = [
             queue
             async for queue in paced(list(services.queues_without_histories.values()))
-            if queue.uid in services.system_queues
-            and queue.name.startswith((KEY_QUEUE_PREFIX, CHORD_QUEUE_PREFIX))
+            if queue.uid in services.system_queues and queue.name.startswith(CHORD_QUEUE_PREFIX)
         ]
         self._first_seen_ms = {one.uid: known.get(one.uid, now_ms) for one in queues}
         return [one for one in queues if one.uid in known and services.logs.is_leader_of(one)]
@@ -106,26 +94,18 @@ class LostTaskFinder:
             return []  # That node may have these tasks.
         async for queue in paced(queues):
             since_ms = self._first_seen_ms[queue.uid] - DROP_MARGIN_MS
-            if any(reply[queue.vhost] >= since_ms for reply in replies.values()):
-                with suppress(StorageError):
-                    if wait := self._wait_of(queue):
-                        waits.append(wait)
+            has_drops = any(reply[queue.vhost] >= since_ms for reply in replies.values())
+            if has_drops and (wait := self._wait_of(queue)):
+                waits.append(wait)
         return waits
 
     def _wait_of(self, queue: Queue) -> _Wait | None:
         services = self._context.services
         state = services.queue_state(queue.uid)
-        if queue.name.startswith(CHORD_QUEUE_PREFIX):
-            if services.queue_features(queue).max_length is None:
-                return None  # Celery has started it, and its workers don't report their tasks.
-            group_id = queue.name.removeprefix(CHORD_QUEUE_PREFIX)
-            return _Wait(queue, group_id, 0 if state is None else state.received_count)
-        if state is None or not state.live_count:
-            return None  # The next caller takes over a lock without a marker.
-        _, location = next(state.live_from(state.nth_live(state.live_count - 1)))
-        marker = Record(read_record(services.logs.log_for(queue), location))
-        task_id = raw_correlation_id(marker.header).decode(errors="replace")
-        return _Wait(queue, task_id, state.received_count)
+        if services.queue_features(queue).max_length is None:
+            return None  # Celery has started it, and its workers don't report their tasks.
+        group_id = queue.name.removeprefix(CHORD_QUEUE_PREFIX)
+        return _Wait(queue, group_id, 0 if state is None else state.received_count)
 
 
 def _describe(wait: _Wait, since_ms: int) -> Problem:
@@ -133,26 +113,13 @@ def _describe(wait: _Wait, since_ms: int) -> Problem:
     vhost = wait.queue.vhost
     delete = f"`leveret ctl delete_queue -p {shlex.quote(vhost)} {shlex.quote(name)}`"
     # A slow or disconnected worker reports nothing, so only its own answer proves a loss.
-    if wait.is_chord:
-        text = (
-            f"Chord {wait.id} may never call its callback: its remaining tasks are in no queue, "
-            "and no worker has reported them. They may have been purged."
-        )
-        remedy = (
-            "A slow worker may still finish them, so run `leveret inspect active -A APP`. "
-            "If every worker answers, none runs a task of this chord, and this problem remains, "
-            f"remove the chord with {delete}. Send it again only if its finished tasks may repeat."
-        )
-        return Problem("stuck_chord", name, text, remedy, vhost, since_ms=since_ms)
-    task = name.removeprefix(KEY_QUEUE_PREFIX).rpartition(".")[0]
     text = (
-        f'Calls of the unique task "{task}" are skipped: its lock\'s holder {wait.id} is in no '
-        "queue, and no worker has reported it. It may have been purged."
+        f"Chord {wait.id} may never call its callback: its remaining tasks are in no queue, "
+        "and no worker has reported them. They may have been purged."
     )
-    query = f"`leveret inspect query_task {shlex.quote(wait.id)} -A APP`"
     remedy = (
-        f"A slow worker may still finish it, so run {query}. If every worker answers, none has "
-        f"the task, and this problem remains, release the lock with {delete}. "
-        "Otherwise, wait until the task ends or `unique_for` has passed."
+        "A slow worker may still finish them, so run `leveret inspect active -A APP`. "
+        "If every worker answers, none runs a task of this chord, and this problem remains, "
+        f"remove the chord with {delete}. Send it again only if its finished tasks may repeat."
     )
-    return Problem("stale_lock", name, text, remedy, vhost, since_ms=since_ms)
+    return Problem("stuck_chord", name, text, remedy, vhost, since_ms=since_ms)
