@@ -155,7 +155,9 @@ async def test_deliver_now_runs_a_task_that_waits_in_a_delayed_exchange() -> Non
         kind = {"x-delayed-type": "fanout"}
         await channel.declare_exchange("later", type="x-delayed-message", arguments=kind)
         await channel.bind_queue("celery", "later")
-        call = mailer.app.outgoing(mailer.mail.s("ann").set(countdown=900, task_id="1"), chain=())
+        call = mailer.app._sender.message_for(
+            mailer.mail.s("ann").set(countdown=900, task_id="1"), chain=()
+        )
         await channel.publish(call.body, "", exchange="later", properties=call.properties)
         await move_delayed(here.api)
         assert ["ann"] == mailer.sent

@@ -104,7 +104,7 @@ async def test_a_unique_task_may_raise_retry_itself(app, leveret_worker, autojum
         result = await fetch.send()
         await trio.sleep(10)
 
-        assert states.RETRY == app.replies.meta(result.id).status
+        assert states.RETRY == app._results.cache.meta(result.id).status
 
 
 async def test_an_abandoned_task_stores_no_further_state(app, leveret_worker, autojump_clock):

@@ -82,7 +82,7 @@ def test_a_wrong_setting_is_told_by_the_first_call_at_the_latest(setting, wrong,
     with pytest.raises(ImproperlyConfigured) as caught:
         app.broker_urls()
         _ = app.has_results, app.timezone
-        app.outgoing(signature("add", task_id="1"), chain=())
+        app._sender.message_for(signature("add", task_id="1"), chain=())
 
     assert told in str(caught.value)
 
@@ -93,7 +93,7 @@ def test_zones_and_serializers_are_known_in_any_case():
     assert "Europe/Oslo" == app.timezone.key
     assert (
         "application/json"
-        == app.outgoing(signature("add", task_id="1"), chain=()).properties.content_type
+        == app._sender.message_for(signature("add", task_id="1"), chain=()).properties.content_type
     )
 
 
@@ -145,7 +145,7 @@ async def test_caller_gets_the_error_for_an_unreadable_message(
             content_type=content_type,
             reply_to=app.reply_to(),
         )
-        future = app.replies.when_ready(result.id)
+        future = app._results.cache.when_ready(result.id)
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
             await channel.publish(body, "celery", properties=properties)
 

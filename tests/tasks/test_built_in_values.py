@@ -4,6 +4,7 @@ import json
 import math
 import time
 from collections import Counter, OrderedDict, namedtuple
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -17,10 +18,11 @@ from django.utils.datastructures import MultiValueDict
 from django.utils.functional import lazy
 
 from leveret.client import Retry
+from leveret.client.core.consumer import consume_arguments
 from leveret.client.type_tags import TYPES_HEADER, ValueChanged, read_header
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, chord, group
-from leveret.tasks.calls.outbox.rows import serialize_call
+from leveret.tasks.calls.outbox.rows import deserialize_call, serialize_call
 from leveret.tasks.calls.outbox.stored_messages import with_reply_to
 from leveret.tasks.config import dialects
 from leveret.tasks.endpoint.result_cache import state_message
@@ -144,6 +146,19 @@ def test_an_eager_call_gets_equal_values(app):
     app.conf.task_always_eager = True
 
     assert VALUES == app.task(echo).delay(VALUES).get()
+
+
+def test_an_outbox_row_keeps_the_values_of_its_signature(app):
+    _, text, _ = serialize_call(app, app.signature("echo", [VALUES]))
+
+    assert VALUES == untag(deserialize_call(text, app).args[0])[0]
+
+
+def test_the_time_in_a_stored_row_is_utc(app, is_utc):
+    eta = {"__type__": "datetime", "__value__": "2030-01-01T00:00:00"}
+    text = json.dumps({"task": "echo", "args": [], "kwargs": {}, "options": {"eta": eta}})
+
+    assert datetime(2030, 1, 1, tzinfo=UTC) == deserialize_call(text, app).options["eta"]
 
 
 def test_an_outbox_row_keeps_its_tags_if_its_reply_address_changes(app):
@@ -296,6 +311,11 @@ def test_a_time_without_a_zone_is_refused_unless_local_time_is_utc(app, is_utc, 
         else:
             with pytest.raises(ValueError, match=f"{option} has no time zone"):
                 serialize_call(app, call)
+
+
+def test_a_streams_offset_needs_a_zone_too(is_utc):
+    with nullcontext() if is_utc else pytest.raises(ValueError, match="offset has no time zone"):
+        consume_arguments(None, None, datetime(2030, 1, 1))  # noqa: DTZ001
 
 
 def test_a_retry_needs_a_zone_too(app, is_utc):

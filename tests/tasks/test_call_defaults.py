@@ -43,20 +43,6 @@ def test_a_call_follows_changes_of_the_task_and_the_settings(app, sent):
     assert 1 == sent[-1].properties.delivery_mode
 
 
-def test_an_overridden_outgoing_changes_the_message(app, sent, monkeypatch):
-    build = app.outgoing
-
-    def outgoing(task, *, chain):
-        message = build(task, chain=chain)
-        message.properties.headers["tenant"] = "north"
-        return message
-
-    monkeypatch.setattr(app, "outgoing", outgoing)
-    app.send_task("add")
-
-    assert "north" == sent[0].properties.headers["tenant"]
-
-
 def test_an_overridden_signature_may_return_a_chain(app, sent):
     class Logged(Task):
         def signature(self, *args, **options):

@@ -207,7 +207,7 @@ async def test_the_results_of_a_group_are_a_set(app, add, leveret_worker):
         result.update([first, first])
         assert ([first.id], 2) == ([result.results[-1].id], len(result))
         result.forget()
-        assert not app.replies.meta(first.id).is_ready
+        assert not app._results.cache.meta(first.id).is_ready
         with pytest.raises(KeyError):
             result.remove("nobody")
 

@@ -47,7 +47,9 @@ def test_each_call_ends_before_the_attempt_to_connect_does(monkeypatch):
             app.control.ping,
             partial(app.control.revoke, result.id),
             partial(app.control.revoke_by_stamped_headers, {"customer": "hare"}),
-            app.events.Receiver(Mock(declare_exchange=lambda *_: app.link.channel())).capture,
+            app.events.Receiver(
+                Mock(declare_exchange=lambda *_: app._transports.blocking.channel())
+            ).capture,
         ]
         with ThreadPoolExecutor(len(calls)) as threads:
             ends = [threads.submit(call, timeout=0.01) for call in calls]
@@ -127,7 +129,7 @@ def stalled_app(monkeypatch):
         may_fail.set()
 
 
-@pytest.mark.parametrize("set_up", [App.reply_to, lambda app: app.link.channel()])
+@pytest.mark.parametrize("set_up", [App.reply_to, lambda app: app._transports.blocking.channel()])
 def test_the_wait_for_another_threads_set_up_counts(monkeypatch, set_up):
     with stalled_app(monkeypatch) as (app, limits):
         app.conf.task_publish_timeout = 0.01
@@ -149,7 +151,7 @@ def test_a_forked_child_does_not_wait_for_a_request_that_its_parent_has_left(mon
                 signal.signal(signal.SIGALRM, signal.SIG_DFL)
                 signal.alarm(30)
                 app.close()
-                assert app.link
+                assert app._transports.blocking
                 os._exit(0)
             finally:
                 os._exit(1)
@@ -161,7 +163,7 @@ def test_an_update_is_not_sent_after_its_caller_has_left(monkeypatch):
     may_answer = threading.Event()
     sent = []
     monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
-    monkeypatch.setattr(app.link, "run_operation", lambda _: may_answer.wait(60))
+    monkeypatch.setattr(app._transports.blocking, "run_operation", lambda _: may_answer.wait(60))
     monkeypatch.setattr(app._sender, "publish", sent.append)
     monkeypatch.setitem(Deadline.__init__.__kwdefaults__, "min_s", 0)
 

@@ -122,7 +122,7 @@ async def test_a_thousand_followers_share_one_consumer_and_leave_nothing_behind(
         del staying
         await trio.sleep(1)
         assert (idle_readers, {}) == (len(leader._readers), leader._readers_by_hash)
-        assert ({}, {}) == (app.replies._metas, app.replies._waiters)
+        assert ({}, {}) == (app._results.cache._metas, app._results.cache._waiters)
 
 
 async def test_a_slow_follower_skips_the_oldest_states(

@@ -74,7 +74,7 @@ def test_a_uuid_means_its_text_at_the_broker(served):
     served.control.terminate(revoked[2])
     served.AsyncResult(revoked[3]).revoke()
 
-    with served.link.channel() as channel:
+    with served._transports.blocking.channel() as channel:
         headers = channel.get("celery").headers
     assert {headers[name] for name in ("id", "root_id", "parent_id", "group")} == {str(called)}
     assert served.GroupResult.restore(saved).get(10) == [4]

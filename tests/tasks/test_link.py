@@ -25,14 +25,14 @@ from tests.support.waiting import WITHIN_S
 
 def kill(app, broker):
     """Kill the broker; the app's calls wait no longer than a second from now on."""
-    app.conf.task_publish_timeout = app.link._timeout_s = 1.0
+    app.conf.task_publish_timeout = app._transports.blocking._timeout_s = 1.0
     broker.kill()
 
 
 def start(app, broker):
     """Start the broker again, and have calls wait for it however busy the machine is."""
     broker.start()
-    app.conf.task_publish_timeout = app.link._timeout_s = WITHIN_S
+    app.conf.task_publish_timeout = app._transports.blocking._timeout_s = WITHIN_S
 
 
 @pytest.fixture
@@ -106,7 +106,7 @@ def end(url, task_id, value):
     meta = TaskMeta(task_id, states.SUCCESS, value)
     batch.messages.append(state_message(meta, RESULT_STREAM, task_id, "json"))
     with other:
-        other.link.send(batch)
+        other._transports.blocking.send(batch)
 
 
 def test_waiting_caller_gets_its_result_after_an_outage(app):
@@ -129,8 +129,8 @@ def test_waiting_caller_gets_an_error_for_a_closed_link_and_can_retry(app):
         with app:
             result = app.tasks["add"].delay()
             waiting = threads.submit(result.get)
-            until(lambda: app.replies._waiters)
-            app.link._connection.close()  # as if the broker refused the login from now on
+            until(lambda: app._results.cache._waiters)
+            app._transports.blocking._connection.close()  # as if the login were refused
 
             with pytest.raises(OperationalError, match="can no longer receive task results"):
                 waiting.result(timeout=WITHIN_S)
@@ -148,9 +148,9 @@ def test_a_result_that_was_forgotten_is_looked_up(app, monkeypatch, get):
             ids = [app.tasks["add"].delay().id for _ in range(3)]
             for id_ in ids:
                 end(b.url, id_, f"hare {id_}")
-            until(lambda: app.replies.may_have_missed(ids[1]))
+            until(lambda: app._results.cache.may_have_missed(ids[1]))
 
-            assert not app.replies.meta(ids[0]).is_ready
+            assert not app._results.cache.meta(ids[0]).is_ready
             assert f"hare {ids[0]}" == get(app.AsyncResult(ids[0]))
 
 
@@ -161,10 +161,10 @@ def test_a_result_that_was_dropped_is_told_again_or_its_reader_hears_why(app, mo
             result = app.tasks["add"].delay()
             end(b.url, result.id, "hare")
             assert "hare" == result.get(timeout=WITHIN_S)
-            app.replies.forget(result.id)
+            app._results.cache.forget(result.id)
             assert "hare" == result.get(timeout=WITHIN_S)
 
-            app.replies.forget(result.id)
+            app._results.cache.forget(result.id)
             monkeypatch.setattr(app._results, "reply_to", lambda: "celery.replies.of-this-process")
             with pytest.raises(BackendGetMetaError, match="did not keep the AsyncResult"):
                 result.get()
@@ -215,7 +215,9 @@ def test_delay_of_a_late_chunk_is_shortened_to_keep_its_eta(app, monkeypatch):
     begun = clock.now()
     monkeypatch.setattr(clock, "now", lambda: begun)
     call = app.signature("add").clone(task_id="1", eta=begun + timedelta(seconds=100))
-    batch.messages = [app.outgoing(call, chain=()) for _ in range(CHUNK_MESSAGES_MAX + 1)]
+    batch.messages = [
+        app._sender.message_for(call, chain=()) for _ in range(CHUNK_MESSAGES_MAX + 1)
+    ]
     delays = []
 
     for number, _ in enumerate(batch.step_through_chunks(), 1):

@@ -49,7 +49,7 @@ async def farm(app, leveret_worker):
 )
 async def test_sender_of_a_malformed_task_gets_a_result(farm, task, headers, embed):
     id_ = new_id()
-    future = farm.replies.when_ready(id_)
+    future = farm._results.cache.when_ready(id_)
     properties = Properties(
         headers={"task": task, "id": id_, **headers},
         content_type="application/json",

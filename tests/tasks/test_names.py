@@ -351,8 +351,8 @@ def test_a_debugger_lets_somebody_look_into_a_task(monkeypatch):
 def test_results_know_which_came_of_which(app):
     first = AsyncResult("1", app=app)
     second = AsyncResult("2", app=app)
-    app.replies.record(TaskMeta("1", "SUCCESS", children=[second.as_tuple()]))
-    app.replies.record(TaskMeta("2", "SUCCESS"))
+    app._results.cache.record(TaskMeta("1", "SUCCESS", children=[second.as_tuple()]))
+    app._results.cache.record(TaskMeta("2", "SUCCESS"))
 
     graph = first.graph
 

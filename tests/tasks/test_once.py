@@ -78,7 +78,7 @@ async def test_a_countdown_that_two_workers_gave_back_runs_once(
     """The first one died before it had acknowledged the message of a caller of Celery."""
     async with leveret_worker(app):
         call = app.tasks["note"].s("late").clone(task_id=new_id(), countdown=60)
-        outgoing = app.outgoing(call, chain=())
+        outgoing = app._sender.message_for(call, chain=())
         del outgoing.properties.headers["x-delay"]
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
             for _ in range(2):
@@ -96,7 +96,7 @@ async def test_a_countdown_that_may_have_run_is_asked_about_when_it_is_due(
     """Another worker, by whose clock it was due, lost its connection while it ran it."""
     async with leveret_worker(app, queues=["celery"]) as made:
         call = app.tasks["note"].s("late").clone(task_id=new_id(), countdown=60, queue="aside")
-        outgoing = app.outgoing(call, chain=())
+        outgoing = app._sender.message_for(call, chain=())
         del outgoing.properties.headers["x-delay"]
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
             await declare_bound_queue(channel, app.routes.queue("aside"))

@@ -126,9 +126,9 @@ def test_a_failure_that_was_read_needs_no_broker(monkeypatch):
             result = app.AsyncResult("failed")
             assert "FAILURE" == result.state
             node.close()
-            while not app.link.is_reconnecting:
+            while not app._transports.blocking.is_reconnecting:
                 time.sleep(0.01)
-            monkeypatch.setattr(app.link, "run_on_idle_channel", None)
+            monkeypatch.setattr(app._transports.blocking, "run_on_idle_channel", None)
 
             assert ("FAILURE", "FAILURE") == (result.state, end_by_get(result))
 
@@ -141,7 +141,7 @@ def test_known_failures_share_two_requests_and_wait_only_once_for_a_silent_broke
         for result in results:
             publish(url, result.id, "FAILURE:0")
         assert 0 == results.completed_count()
-        poll = app.link.poll
+        poll = app._transports.blocking.poll
 
         def poll_when_allowed(ids):
             asked.append(len(ids))
@@ -151,7 +151,7 @@ def test_known_failures_share_two_requests_and_wait_only_once_for_a_silent_broke
         async def await_first():
             await results[0]
 
-        monkeypatch.setattr(app.link, "poll", poll_when_allowed)
+        monkeypatch.setattr(app._transports.blocking, "poll", poll_when_allowed)
         monkeypatch.setattr(deadlines, "REQUESTS_MIN_S", 60)
         may_answer.set()
         publish(url, "known 2", "SUCCESS:9")

@@ -278,7 +278,7 @@ def test_a_run_is_not_unknown_while_a_database_cannot_be_searched(app, monkeypat
     database.is_used = is_used
     start = starts.PendingStart(app, "run")
     start._searches = lambda: [(database, find[name])]
-    app.link.run_operation = lambda _: False
+    app._transports.blocking.run_operation = lambda _: False
     try:
         with pytest.raises(OperationalError, match=f"Database: {name}"):
             start.wait()
@@ -291,7 +291,7 @@ def test_a_run_is_not_unknown_to_an_outbox_without_an_engine(app, monkeypatch):
     outbox = Outbox(app, MetaData())
     start = starts.PendingStart(app, "run")
     start._searches = lambda: outbox._searches(app)
-    app.link.run_operation = lambda _: False
+    app._transports.blocking.run_operation = lambda _: False
     with pytest.raises(OperationalError, match="give the Outbox an engine"):
         start.wait()
 
@@ -305,19 +305,19 @@ def test_a_start_that_a_search_has_found_outlasts_the_limits_of_searches(app, mo
     unused = sender.OutboxSender(app, "held by another process")
     start = starts.PendingStart(app, "run")
     start._searches = lambda: [(unused, lambda _: True)]
-    app.link.run_operation = Mock(side_effect=[False] * 5 + [True])
+    app._transports.blocking.run_operation = Mock(side_effect=[False] * 5 + [True])
     start.wait()
-    assert 6 == app.link.run_operation.call_count
+    assert 6 == app._transports.blocking.run_operation.call_count
 
 
 async def test_an_async_wait_for_a_start_needs_no_thread_pool(app):
     start = starts.PendingStart(app, "run")
     start._searches = lambda: [(sender.OutboxSender(app, "shop"), lambda _: False)]
-    app.link.run_operation = Mock(return_value=True)
+    app._transports.blocking.run_operation = Mock(return_value=True)
     # That is how every pool answers once the main thread has ended.
     with patch.object(ThreadPoolExecutor, "submit", side_effect=RuntimeError):
         await start.wait_async()
-    assert 1 == app.link.run_operation.call_count
+    assert 1 == app._transports.blocking.run_operation.call_count
 
 
 def test_a_creators_only_connection_is_recognized_in_another_thread(app):

@@ -19,21 +19,21 @@ def _few(monkeypatch):
 def ended(app, count):
     ids = [new_id() for _ in range(count)]
     for id_ in ids:
-        app.replies.record(TaskMeta(id_, states.SUCCESS, id_))
+        app._results.cache.record(TaskMeta(id_, states.SUCCESS, id_))
     return ids
 
 
 def known(app, ids):
-    return [id_ for id_ in ids if app.replies.meta(id_).is_ready]
+    return [id_ for id_ in ids if app._results.cache.meta(id_).is_ready]
 
 
 def test_a_result_stays_cached_while_a_handle_refers_to_it(app):
     first = new_id()
     second = new_id()
     handles = [app.AsyncResult(first), app.AsyncResult(first), app.AsyncResult(second)]
-    app.replies.record(TaskMeta(first, states.SUCCESS, "hare"))
+    app._results.cache.record(TaskMeta(first, states.SUCCESS, "hare"))
     ended(app, 10)
-    app.replies.record(TaskMeta(second, states.SUCCESS, "hound"))
+    app._results.cache.record(TaskMeta(second, states.SUCCESS, "hound"))
     handles.pop(0)
     others = ended(app, 10)
 

@@ -72,7 +72,7 @@ def test_an_id_that_no_message_can_have_is_pending(id_):
 def test_a_lookup_writes_nothing_and_keeps_its_channel():
     with broker() as running, another_process(running.url) as app:
         app.keep_result("order-7", "hay")
-        with app.link.channel() as channel:
+        with app._transports.blocking.channel() as channel:
             before = channel.declare_queue(RESULT_STREAM, passive=True).message_count
             found = [app.AsyncResult(f"order-{number}").state for number in range(10)]
             after = channel.declare_queue(RESULT_STREAM, passive=True).message_count
@@ -96,7 +96,7 @@ async def test_a_result_that_is_forgotten_before_it_is_stored_stays_forgotten(
         await trio.sleep(10)
 
         assert [] == await app._transports.opened.inner.channel.read_keys(RESULT_STREAM, result.id)
-        assert not app.replies.has_final_state(result.id)
+        assert not app._results.cache.has_final_state(result.id)
 
 
 async def test_a_worker_outlasts_the_deletion_of_the_stream(leveret_broker, autojump_clock, app):
@@ -120,7 +120,7 @@ def test_a_large_result_is_cached_only_while_it_has_a_handle():
         waiting = app.send_task("slow")
         kept = app.send_task("render")
         dropped = app.send_task("render").id
-        with app.link.channel() as channel:
+        with app._transports.blocking.channel() as channel:
             for id_ in (dropped, kept.id):
                 sent = state_message(
                     TaskMeta(id_, states.SUCCESS, page), RESULT_STREAM, id_, "json"
@@ -128,12 +128,12 @@ def test_a_large_result_is_cached_only_while_it_has_a_handle():
                 channel.publish(sent.body, RESULT_STREAM, properties=sent.properties)
 
         assert page == kept.get(60)
-        assert [kept.id] == list(app.replies._metas)
-        assert not app.replies.may_have_missed(waiting.id)
+        assert [kept.id] == list(app._results.cache._metas)
+        assert not app._results.cache.may_have_missed(waiting.id)
         assert page == app.AsyncResult(dropped).get(60) == app.look_up(dropped).result
         del kept
         gc.collect()
-        assert [] == list(app.replies._metas)
+        assert [] == list(app._results.cache._metas)
 
 
 @pytest.mark.parametrize(("count", "pause_s"), [(2500, 0), (100, 1)])

@@ -152,7 +152,7 @@ def test_a_task_overrides_its_route_and_keeps_the_other_options(app):
     app.conf.task_routes = {"*": {"exchange": "work", "routing_key": "bulk", "priority": 2}}
     task = app.task(name="reset", queue="urgent")(lambda: None)
 
-    sent = app.outgoing(task.s().set(task_id="1"), chain=())
+    sent = app._sender.message_for(task.s().set(task_id="1"), chain=())
 
     assert ("", "urgent", 2) == (sent.exchange, sent.routing_key, sent.properties.priority)
 

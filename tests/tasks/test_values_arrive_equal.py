@@ -47,7 +47,7 @@ def echo_task(annotation, serializer="json"):
 
 
 def receive_call(task, *args):
-    sent = task.app.outgoing(task.s(*args).set(task_id="1"), chain=())
+    sent = task.app._sender.message_for(task.s(*args).set(task_id="1"), chain=())
     return message.decode(sent.properties, sent.body, ACCEPT)
 
 
@@ -297,7 +297,7 @@ def test_a_task_without_annotations_gets_plain_data():
 def test_the_body_stays_plain_and_plain_calls_get_no_header():
     task = echo_task(Event)
     typed, plain = (
-        task.app.outgoing(task.s(one).set(task_id="1"), chain=())
+        task.app._sender.message_for(task.s(one).set(task_id="1"), chain=())
         for one in (Refund(1), {"cents": 1})
     )
     assert typed.body == plain.body

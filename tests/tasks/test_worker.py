@@ -372,7 +372,7 @@ async def test_a_task_with_a_future_eta_waits_in_the_broker(app, leveret_worker,
 
 async def as_celery_calls(worker, sig, **options):
     """Call a task without what tells a Leveret broker when it is due."""
-    outgoing = worker.app.outgoing(sig.clone(task_id=new_id(), **options), chain=())
+    outgoing = worker.app._sender.message_for(sig.clone(task_id=new_id(), **options), chain=())
     del outgoing.properties.headers["x-delay"]
     async with connect(worker.app.conf.broker_url) as connection, connection.channel() as channel:
         await channel.publish(outgoing.body, outgoing.routing_key, properties=outgoing.properties)

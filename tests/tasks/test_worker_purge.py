@@ -14,7 +14,7 @@ def test_purge_empties_only_the_workers_own_queues(celery_project, leveret_drops
     celery_project.wait_until(lambda: "message deleted" in log.read_text())
 
     assert ["0", "1", "1"] == celery_project.call("""
-        with app.link.channel() as channel:
+        with app._transports.blocking.channel() as channel:
             print(*(channel.declare_queue(one, passive=True).message_count for one in "abc"))
     """)
     assert "1 message deleted" in log.read_text()

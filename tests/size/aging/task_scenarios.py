@@ -64,7 +64,6 @@ def short_lived_callers(site):
     Task="add_to_chord map starmap chunks",
     group="apply_async",
     xmap="apply_async",
-    App="call_coming",
 )
 def canvases(site):
     echo = site.app.tasks["echo"]

@@ -16,7 +16,7 @@ from leveret.testing.settings import AMQP_PORT
 
 
 class LoopLink:
-    """Stands in for `app.link`, and waits in trio. A thread would make a seed unrepeatable."""
+    """Stands in for the blocking transport. It waits in trio, so that a seed is repeatable."""
 
     def __init__(self, transport):
         self._transport = transport

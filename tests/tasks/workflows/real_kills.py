@@ -266,7 +266,7 @@ def deploy(folder: Path, runs: int) -> None:
 
 
 def _until_all_wait(app: App, runs: list) -> None:
-    with app.link.channel() as channel:
+    with app._transports.blocking.channel() as channel:
         for run in runs:
             # The start, the first step, and the two records of the wait.
             while channel.declare_queue(run._history_queue, passive=True).message_count < 4:

@@ -22,6 +22,7 @@ from leveret.client.errors import (
     OwnershipLost,
     is_transient,
 )
+from leveret.client.time_zones import check_zone
 from leveret.extensions.liveness import KEEP_ALIVES_ARGUMENT
 from leveret.extensions.resumption import (
     ID_SEPARATOR,
@@ -478,5 +479,6 @@ def consume_arguments(
     if priority is not None:
         table["x-priority"] = priority
     if offset is not None:
+        check_zone("offset", offset)
         table[STREAM_OFFSET] = offset
     return table

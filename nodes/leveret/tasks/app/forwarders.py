@@ -11,13 +11,11 @@ from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.endpoint import Endpoint
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from leveret.tasks.calls.sender import Sender
     from leveret.tasks.calls.unique import UniqueKey
     from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-    from leveret.tasks.endpoint.blocking_transport import BlockingTransport
-    from leveret.tasks.endpoint.result_cache import ResultCache
     from leveret.tasks.signature import Signature
 
 
@@ -38,37 +36,11 @@ class Forwarders(Endpoint):
     def _has_own_outgoing(self) -> bool:
         return getattr(self.outgoing, "__func__", None) is not _ORIGINAL_OUTGOING
 
-    def call_coming(
-        self,
-        tasks: Iterator[Any],
-        body: Signature,
-        args: Sequence[Any] | None,
-        kwargs: Mapping[str, Any] | None,
-        options: Mapping[str, Any],
-    ) -> Any:
-        """See `Sender.call_lazy_chord`."""
-        return self._sender.call_lazy_chord(tasks, body, args, kwargs, options)
-
     def build_unsent(
         self, task: Signature, unsent: OutboxRow | None = None, **options: Any
     ) -> tuple[OutgoingBatch, UniqueKey | None]:
         """See `Sender.build_row`."""
         return self._sender.build_row(task, unsent or OutboxRow(self), options)
-
-    @property
-    def link(self) -> BlockingTransport:
-        """See `Transports.blocking`."""
-        return self._transports.blocking
-
-    @property
-    def replies(self) -> ResultCache:
-        """See `Results.cache`."""
-        return self._results.cache
-
-    @property
-    def tables(self) -> Any:
-        """See `Results.tables`."""
-        return self._results.tables
 
 
 _ORIGINAL_OUTGOING: Final = Forwarders.outgoing

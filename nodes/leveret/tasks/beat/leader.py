@@ -26,6 +26,7 @@ import trio
 from leveret.amqp.system_queues import system_mark
 from leveret.client import ClientError, lowlevel
 from leveret.client.errors import is_permanent
+from leveret.common.backoff import Backoff
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
@@ -305,13 +306,12 @@ class Beat:
 
     async def _repeat_until_active(self, publish_marker: Callable[[], Awaitable[None]]) -> None:
         """Replace a marker that a purge has dropped."""
-        pause_s = STANDBY_POLL_INTERVAL_S
+        pauses = Backoff(STANDBY_POLL_INTERVAL_S, SLEEP_MAX_S)
         while True:
-            await trio.sleep(pause_s)
+            await trio.sleep(pauses.next())
             if self._is_active():
                 return
             await publish_marker()
-            pause_s = min(2 * pause_s, SLEEP_MAX_S)
 
     async def _warn_unless_active_soon(self) -> None:
         await trio.sleep(LOAD_WARNING_AFTER_S)
