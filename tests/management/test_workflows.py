@@ -78,7 +78,7 @@ async def test_a_failed_run_shows_its_stack_and_is_retried_from_that_step(autoju
     assert "LookupError: no <b>parcels</b> today" == listed["reason"] == failed["error"]
     assert "in ship\n" in failed["stack"]
     assert ["charge", "ship", "refund", "ship"] == [name for name, _ in shop.done]
-    assert shop.done[1] != shop.done[3]
+    assert shop.done[1] == shop.done[3]
     assert [0, 0, 1] == [counted[state] for state in ("running", "failure", "success")]
 
 

@@ -19,12 +19,14 @@ class GetRunState(msgspec.Struct, frozen=True, tag="run-state"):
     """Asks about the run whose history is `queue`, and for up to `end_bytes` of its result.
 
     revokes_steps: if the run has been cancelled, first revoke its waiting tasks.
+    record_id: if the run has ended, look for the record with this ID.
     """
 
     queue: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     end_offset: Annotated[int, msgspec.Meta(ge=0)] = 0
     end_bytes: Annotated[int, msgspec.Meta(ge=0, le=END_BYTES_MAX)] = 0
     revokes_steps: bool = False
+    record_id: str = ""
 
 
 class RunState(msgspec.Struct, frozen=True, tag="run-state-ok"):
@@ -39,3 +41,8 @@ class RunState(msgspec.Struct, frozen=True, tag="run-state-ok"):
     input_id: str = ""
     """The ID of an open run's latest signal or cancel, if that is among its last records."""
     input_at_ms: int = 0
+    has_record: bool = False
+    tenant: str | None = None
+    """The tenant that has started the run, or None if the history's leader doesn't say."""
+    is_id_free: bool = False
+    """Whether the run has ended so long ago that a new start replaces it."""

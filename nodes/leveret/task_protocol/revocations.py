@@ -25,6 +25,13 @@ SIGNAL_HEADER: Final = "signal"
 """In an announcement, the signal that terminates the calls if they are running."""
 REUSE_AFTER_S: Final = 86_400
 """A revoked stamp, or an ID that a program has chosen, is free for calls made this much later."""
+REVOCATION_ID_HEADER: Final = "revocation-id"
+"""In a workflow's task that is sent again with a revoked ID, the ID that revokes it instead."""
+
+
+def revocation_id(task_id: str, headers: Mapping[str, object]) -> str:
+    """Return the ID whose revocation keeps a call from starting."""
+    return str(headers.get(REVOCATION_ID_HEADER, task_id))
 
 
 def stamp_keys(stamps: Mapping[str, object]) -> list[str]:

@@ -89,16 +89,31 @@ class WorkflowRuns:
         """The number of runs."""
 
     def retry(
-        self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
+        self,
+        *,
+        rate: int = DEFAULT_RATE,
+        progress: Callable[[int], object] = lambda _: None,
+        new_keys: bool = False,
     ) -> int:
-        """Repeat the steps in which runs have failed, and return the number of these runs."""
-        return _apply(self._selection, "retry", rate, progress)
+        """Repeat the steps in which runs have failed, and return the number of these runs.
+
+        new_keys: give these steps new idempotency keys.
+        """
+        return _apply(self._selection, "retry", rate, progress, new_keys=new_keys)
 
     def resume(
-        self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
+        self,
+        *,
+        rate: int = DEFAULT_RATE,
+        progress: Callable[[int], object] = lambda _: None,
+        accept_changed_arguments: bool = False,
     ) -> int:
-        """Continue the runs without repeating a completed step, and return their number."""
-        return _apply(self._selection, "resume", rate, progress)
+        """Continue the runs without repeating a completed step, and return their number.
+
+        accept_changed_arguments: keep the results of steps that now get other arguments.
+        """
+        options = {"accept_changed_arguments": accept_changed_arguments}
+        return _apply(self._selection, "resume", rate, progress, **options)
 
     def cancel(
         self,
@@ -108,12 +123,14 @@ class WorkflowRuns:
         terminate: bool = False,
     ) -> int:
         """Ask the runs to cancel themselves, and return their number."""
-        options = {"terminate": True} if terminate else {}  # older nodes don't know it
-        return self._selection.apply("cancel", rate, progress, **options)
+        return self._selection.apply("cancel", rate, progress, terminate=terminate)
 
 
-def _apply(selection: Selection, action: str, rate: int, progress: Callable[[int], object]) -> int:
-    count = selection.apply(action, rate, progress)
+def _apply(
+    selection: Selection, action: str, rate: int, progress: Callable[[int], object], **options: bool
+) -> int:
+    chosen = {name: True for name, is_set in options.items() if is_set}
+    count = selection.apply(action, rate, progress, **chosen)
     for text in filter(None, [*selection.skipped, selection.warning]):
         logging.getLogger("leveret.tasks").warning(text)
     return count

@@ -54,7 +54,7 @@ def killing(when: Kill | None) -> Iterator[None]:
     async def record_on_second_attempt(
         steps: StepExecutor, step: Step, meta: TaskMeta, retry_at_ms: int = 0
     ) -> None:
-        key = steps.reader.history.key_named(step.key_name)
+        key = steps.reader.history.keys.named(step.key_name)
         if when != "during_step" or key in lost:
             await record(steps, step, meta, retry_at_ms)
         else:

@@ -26,6 +26,7 @@ from trio.testing import MockClock
 
 from leveret.management.task_services.workflows.watchdog import RunWatchdog
 from leveret.task_protocol import clock
+from leveret.tasks.workflows import RunEnded
 from tests.support.http_api import managed
 from tests.support.tasks.ids import counted_bytes
 from tests.tasks.kills import EPOCH, repeatable
@@ -145,8 +146,9 @@ class Scenario:
             async with self._sending:
                 await self.here.cluster.restart(1)
         elif kind in {"cancel", "force"}:
-            await self.run.cancel_async(force=kind == "force")
-            self.cancelled_s = self.cancelled_s or clock.now().timestamp()
+            with suppress(RunEnded):
+                await self.run.cancel_async(force=kind == "force")
+                self.cancelled_s = self.cancelled_s or clock.now().timestamp()
             await trio.sleep(0.01)
         elif kind == "lose tasks":
             self.world.loses_tasks = True
@@ -166,10 +168,10 @@ class Scenario:
 
     async def send_signals(self, count: int) -> None:
         async with self._sending:
-            sent = self.unsent[:count]
-            self.unsent = self.unsent[count:]
-            for number, name in sent:
-                await self.run.signal_async(name, number)
+            with suppress(RunEnded):  # the operator may still continue it
+                for number, name in self.unsent[:count]:
+                    await self.run.signal_async(name, number)
+                    del self.unsent[0]
 
     async def operate(self) -> None:
         """Help the run on, knowing only what the management page shows, until it has ended."""

@@ -42,8 +42,8 @@ MISTAKES = {
     "keys differ between workers": (
         "workers",
         SourceEdit(
-            "leveret.task_protocol.histories.history:History.key_named",
-            "self.start.id,",
+            "leveret.task_protocol.histories.keys:StepKeys.named",
+            "self._start_id,",
             "f'{id(self)}',",
         ),
     ),
@@ -54,9 +54,9 @@ MISTAKES = {
     "a retry has a new key": (
         "none",
         SourceEdit(
-            "leveret.task_protocol.histories.history:History.key_named",
-            'name + self._key_renewals.get(name, "")',
-            "name + str(first is None)",
+            "leveret.task_protocol.histories.history:History._add_step",
+            "self.steps.setdefault(step_id, record)",
+            "self.steps.setdefault(step_id, record); self.keys.renew(_key_name(record), 'new')",
         ),
     ),
     "a cancel waits for the next attempt": (

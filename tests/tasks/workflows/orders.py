@@ -13,8 +13,8 @@ from contextlib import closing
 
 import trio
 
-from leveret.tasks import App
-from leveret.tasks.workflows import Cancelled, current_step
+from leveret.tasks import App, current_task
+from leveret.tasks.workflows import Cancelled
 
 ITEMS = ("card", "task", "branch", "child", "block", "retried", "second round")
 """What each order pays for, once. An order that is cancelled gets a refund in place of the last."""
@@ -72,7 +72,7 @@ def shop(url: str, payments: Payments, *, nap_s: float, work_s: Callable[[], flo
 
     async def pay_at_second_attempt(key, number, item):
         receipt = await pay(key, number, item) if item == "retried" else None
-        if current_step().attempt == 1:
+        if not current_task.request.retries:
             raise ConnectionError("the reply was lost")
         return receipt or await pay(key, number, item)
 

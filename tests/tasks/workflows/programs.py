@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import trio
 
-from leveret.tasks import App
+from leveret.tasks import App, current_task
 from leveret.tasks.exceptions import Ignore
 from leveret.tasks.workflows import current_step
 from tests.tasks.workflows.lives import OVERLAP_S, Life, current_life
@@ -139,11 +139,12 @@ def app_for(world: World, url: str, *, is_new: bool, **options: object) -> App:
         world.calls.append(
             Call(step, key or context.key, opened_s, is_protected, world.retry_count)
         )
-        index = await world.begin(context.key, context.attempt)
+        attempt = current_task.request.retries + 1  # without the repeats after crashes
+        index = await world.begin(context.key, attempt)
         await trio.sleep(0.05)
-        await world.during_step(f"in {step} {context.attempt}")
+        await world.during_step(f"in {step} {attempt}")
         await trio.sleep(0.1 * (sum(step.encode()) % 4))
-        if kind == "fail" or (kind == "flaky" and context.attempt == 1):
+        if kind == "fail" or (kind == "flaky" and attempt == 1):
             raise ConnectionError(index)
         return index
 

@@ -226,7 +226,7 @@ async def test_a_step_that_waits_for_a_thread_begins_only_in_a_working_owner(
             await start_worker()
         await run
 
-    assert [1] == done
+    assert [2 if event == "takeover" else 1] == done  # the first might have begun
 
 
 async def test_a_cancel_that_is_stored_just_before_a_result_stops_the_next_step(app, done):

@@ -460,7 +460,8 @@ def test_a_run_keeps_the_old_code_if_a_dead_worker_may_have_had_it(versions, exp
     assert expected == Run(new, run.stored, lost_workers=[marker]).open_steps["2"].name
 
 
-def test_a_retry_repeats_a_step_with_a_new_key_and_keeps_its_siblings():
+@pytest.mark.parametrize("keeps_key", [False, True])
+def test_a_retry_repeats_a_step_and_keeps_its_siblings(keeps_key):
     async def main(flow):
         await flow.call(step)
         try:
@@ -477,11 +478,13 @@ def test_a_retry_repeats_a_step_with_a_new_key_and_keeps_its_siblings():
         run.complete_step(place, value)
     keys = [run.history.step_key(place) for place in places]
     retry = Record(records.RETRY, place="2.1.1", epoch="0.0")
+    if keeps_key:
+        run.stored.append(Record(records.VERSION, name=records.KEPT_KEYS_VERSION, epoch="0.0"))
     run = Run(main, [*run.stored, retry, retry])
 
     assert ["2.1.1"] == list(run.open_steps)
     same = [run.history.step_key(place) == key for place, key in zip(places, keys, strict=True)]
-    assert [True, False, True, False] == same
+    assert [True, keeps_key, True, False] == same
     run.complete_step("2.1.1", LookupError(), epoch="0.0")  # from a worker that was taken for dead
     run.complete_step("2.1.1")
     assert run.result.unwrap() is None

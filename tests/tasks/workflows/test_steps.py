@@ -21,7 +21,7 @@ from leveret.tasks.execution.step_errors import PickledByState
 from leveret.tasks.protocol import serialization
 from leveret.tasks.utils.log import get_task_logger
 from leveret.tasks.workflows import current_step
-from leveret.tasks.workflows.calls import arguments_text, digest, qualified_name
+from leveret.tasks.workflows.calls import arguments_text, qualified_name
 from leveret.tasks.workflows.writer import failure_meta
 from leveret.testing.tasks import worker
 
@@ -329,7 +329,7 @@ def test_functions_with_one_name_have_different_qualified_names():
 
 def test_a_digest_depends_on_data_but_not_on_its_order_or_on_addresses():
     def of(*args):
-        return digest(arguments_text(partial(print, *args)))
+        return arguments_text(partial(print, *args)).digests()
 
     assert of({"a": 1, "b": {0, 8}}, object()) == of({"b": {8, 0}, "a": 1}, object())
     assert of(Order(number=1)) != of(Order(number=2))
@@ -352,26 +352,6 @@ async def test_a_replay_compares_qualified_names(app, leveret_worker, autojump_c
         options["name"] = "Payment.create"
         await run.signal_async("end")
         assert await run
-
-
-@pytest.mark.parametrize("pauses", [False, True])
-async def test_a_replay_notices_other_arguments(
-    app, leveret_worker, autojump_clock, caplog, pauses
-):
-    customers = chain(["ada"], repeat("bob"))
-
-    @app.workflow(pause_on_changed_arguments=pauses)
-    async def main(flow):
-        await flow.call(echo, next(customers))
-        await flow.wait_for("end")
-
-    async with leveret_worker(app, kill="after_step"):
-        run = await main.send()
-        for _ in range(2):
-            await trio.sleep(5)
-            assert ("PAUSED" if pauses else "RUNNING") == await run.status_async()
-
-    assert 1 == caplog.text.count("step 1 (echo) was recorded with other arguments")
 
 
 async def test_a_signature_is_sent_with_its_options(app, leveret_broker, autojump_clock):

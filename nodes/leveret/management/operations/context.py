@@ -53,6 +53,8 @@ class KnownRunState(NamedTuple):
     end_sequence: int
     input_id: str
     input_at_ms: int
+    tenant: str
+    is_id_free: bool
 
 
 @dataclass

@@ -56,10 +56,13 @@ const RUN_COLUMNS = [
   { name: "Reason", isLong: true, isWideOnly: true, render: runReason },
 ];
 
+const NEW_KEYS_FIELD = { name: "new_keys", label: "New keys: give the failed steps new idempotency keys, which may repeat their effects", type: "checkbox" };
+const ACCEPT_FIELD = { name: "accept_changed_arguments", label: "Accept changed arguments: keep the results of steps that the code now calls with other arguments", type: "checkbox" };
 const RETRY_FIELDS = [
   { name: "error", label: "Only if the error contains", hint: "For example ConnectionError. Leave empty for any error" },
   { name: "newer_than", label: "Only if it failed within the last", hint: "For example 30min or 2h. Leave empty for any time" },
   { name: "after_clean_up", label: "Also after clean-up: include runs that did further steps after the failure, such as a refund", type: "checkbox" },
+  NEW_KEYS_FIELD,
 ];
 
 export function Workflows({ query: { vhost = "", workflow = "", state = "", text = "", waits_for = "" } }) {
@@ -108,8 +111,8 @@ function Runs({ vhost, query }) {
           </select></label>
           <${Filter} label="Filter by ID" value=${text} onChange=${(input) => navigate({ text: input })} />
           ${["", "failure"].includes(state) && !waitsFor && html`<${BulkButton} ...${bulk} filters=${{ workflow, text, state: "failure", failed_in_step: true }} filterFields=${RETRY_FIELDS}
-            label="Retry failed steps" action="retry" verb="retried" text="Each run that failed in a step does this step again, with a new idempotency key, and continues. Fix the cause first." />`}
-          ${["failure", "paused"].includes(state) && html`<${BulkButton} ...${bulk} label="Resume all" action="resume" verb="resumed" text="The runs continue on the current code, without repeating a completed step. A step that has failed isn't repeated either." />`}
+            label="Retry failed steps" action="retry" verb="retried" text="Each run that failed in a step does this step again, with the same idempotency key, and continues. Fix the cause first." />`}
+          ${["failure", "paused"].includes(state) && html`<${BulkButton} ...${bulk} filterFields=${[ACCEPT_FIELD]} label="Resume all" action="resume" verb="resumed" text="The runs continue on the current code, without repeating a completed step. A step that has failed isn't repeated either." />`}
           ${state === "failure" && html`<${BulkButton} ...${bulk} label="Discard all" action="discard" verb="discarded" isDangerous text="The runs are deleted. A new start with the ID of such a run repeats all its steps." />`}
           ${["running", "paused"].includes(state) && !waitsFor && html`<${BulkButton} ...${bulk} label="Cancel all" action="cancel" verb="asked to cancel" isDangerous text="Each run gets the exception Cancelled, and can undo its steps." />`}
         </div>
@@ -249,17 +252,20 @@ function DiscardSignal({ apiPath, id }) {
 }
 
 function RetryRun({ apiPath, step }) {
-  const run = async () => `The run continues from step ${(await request("POST", `${apiPath}/retry`, { step })).step}.`;
-  return html`<${DialogButton} label=${step ? `Retry from step ${step}` : "Retry from the failed step"} submitLabel="Retry" action=${run}
-    text="The run does this step and all later ones again, with new idempotency keys. What those steps did the first time, such as a refund, isn't undone." />`;
+  const run = async ({ new_keys: newKeys }) => {
+    const reply = await request("POST", `${apiPath}/retry`, { step, new_keys: newKeys === "on" });
+    return `The run continues from step ${reply.step}.`;
+  };
+  return html`<${DialogButton} label=${step ? `Retry from step ${step}` : "Retry from the failed step"} submitLabel="Retry" fields=${[NEW_KEYS_FIELD]} action=${run}
+    text="The run does this step and all later ones again. Those that had succeeded get new idempotency keys. What those steps did the first time, such as a refund, isn't undone." />`;
 }
 
 function ResumeRun({ apiPath, hasFailed }) {
-  const run = async () => {
-    const { warning = "" } = await request("POST", `${apiPath}/resume`);
+  const run = async ({ accept_changed_arguments: accepts }) => {
+    const { warning = "" } = await request("POST", `${apiPath}/resume`, { accept_changed_arguments: accepts === "on" });
     return `A worker will try the run again. ${warning}`.trim();
   };
-  return html`<${DialogButton} label="Resume" title="Resume this run?" action=${run}
+  return html`<${DialogButton} label="Resume" title="Resume this run?" fields=${[ACCEPT_FIELD]} action=${run}
     text=${hasFailed
       ? "A worker continues the run on the current code. Completed steps aren't repeated. If you haven't corrected the code, the run fails again."
       : "A worker tries the run again now. If the cause is still there, the run stays paused."} />`;

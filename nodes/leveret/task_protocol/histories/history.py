@@ -9,9 +9,11 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable
+from itertools import takewhile
 from typing import Final
 
 from . import records
+from .keys import StepKeys
 from .records import Record
 
 CONSUMED_IDS_KEPT: Final = 200
@@ -19,6 +21,8 @@ CONSUMED_IDS_KEPT: Final = 200
 duplicates."""
 _INPUT_KINDS: Final = frozenset({records.SIGNAL, records.CANCEL})
 _RESULT_KINDS: Final = frozenset({records.STEP_DONE, records.STEP_FAILED})
+_UNTRIED_REASONS: Final = frozenset({records.CANCEL, records.NOT_CALLED})
+_CALL_STEPS: Final = frozenset({"function", "task", "workflow"})
 _STEP_KINDS: Final = _RESULT_KINDS | {
     records.STEP_STARTED,
     records.STEP_SENT,
@@ -30,6 +34,10 @@ _STEP_KINDS: Final = _RESULT_KINDS | {
 def end_state(end: Record) -> str:
     """Return the state of a run that has ended with this record."""
     return records.CANCELLED if end.step == records.CANCEL else end.name
+
+
+def _key_name(first: Record) -> str:
+    return first.key or first.place
 
 
 class History:
@@ -51,6 +59,8 @@ class History:
         self.versions: dict[str, Record] = {}
         self.warnings: dict[str, Record] = {}
         """The reports of steps whose arguments differed in a replay, by step ID."""
+        self.accepted_position = 0
+        """The position up to which an operator has accepted changed arguments."""
         self.direct_sends: dict[str, Record] = {}
         """The calls that the code has sent outside a step, by key."""
         self.set_aside: dict[str, Record] = {}
@@ -93,16 +103,18 @@ class History:
         """How often the run was reopened since its latest restart, which deletes the records."""
         self.has_timeout = True
         """False once an operator has resumed or retried the run."""
+        self.continued_ms = 0
+        """When an operator last did so."""
         self.epoch = "0.0"
+        self.keys = StepKeys("", self.epoch)
         self.is_start_missing = False
         """Whether the history has step records that no start record precedes."""
         self._seen_ids: dict[str, None] = {}
         self._consumed_ids: dict[str, None] = {}
         """The IDs of the records that the workflow had consumed before its latest restart."""
         self._begun_by_step_key: dict[str, Record] = {}
-        self._first_by_key_name: dict[str, Record] = {}
-        self._key_renewals: dict[str, str] = {}
-        """A suffix for the key name of each revoked task that the run sends again."""
+        self._lone_failures: set[Record] = set()
+        """The failures of tasks that the run had no reason to revoke."""
         self._event_count = 0
         for record in stored_records:
             self.add(record)
@@ -125,6 +137,20 @@ class History:
         return bool(step and step.place not in self.results and step.place not in self.closed_steps)
 
     @property
+    def late_parent_cancel(self) -> Record | None:
+        """The parent's cancel, if it had no effect because this run failed at the same time."""
+        if self.start is None or self.state != records.FAILURE:
+            return None
+        cancel_id = records.child_cancel_id(self.start.id)
+        after_steps = takewhile(lambda event: not event.place, reversed(self.events))
+        return next((event for event in after_steps if event.id == cancel_id), None)
+
+    @property
+    def tenant(self) -> str:
+        """The tenant that has started the run."""
+        return "" if self.start is None else self.start.tenant
+
+    @property
     def state(self) -> str:
         """The run's state: RUNNING, PAUSED, SUCCESS, FAILURE or CANCELLED."""
         if self.end_record is not None:
@@ -145,19 +171,10 @@ class History:
     def step_key(self, step_id: str) -> str:
         """Return a step's idempotency key.
 
-        The key changes if a retry of the run repeats the step.
+        The key changes if a retry of the run repeats the step after it has succeeded.
         """
         first = self.steps.get(step_id)
-        return self.key_named(step_id if first is None else (first.key or step_id))
-
-    def key_named(self, name: str) -> str:
-        """Return the idempotency key that is derived from `name`, which is usually a step's ID."""
-        assert self.start is not None
-        first = self._first_by_key_name.get(name)
-        epoch = self.epoch if first is None else first.epoch
-        return records.idempotency_key(
-            self.start.id, epoch, name + self._key_renewals.get(name, "")
-        )
+        return self.keys.named(step_id if first is None else _key_name(first))
 
     def last_begun_position(self, lost_workers: Iterable[Record] | None = None) -> float:
         """Return the last position at which a function may have begun without being recorded.
@@ -190,10 +207,13 @@ class History:
         elif record.kind == records.START and self.start is None:
             self.start = self.latest_start = record
             self.has_old_records = not record.format
+            self.keys = StepKeys(record.id, self.epoch)
+        elif record.kind == records.INTERRUPTED:
+            self.keys.earlier_attempts[record.request or ""] += 1
         elif record.kind == records.RESTART and record.after > self.restart_count:
             return self._apply_restart(record)
         elif record.kind == records.REOPEN and record.request:
-            return self._reopen_for_parent(record.request)
+            return self._reopen_for_parent(record)
         elif record.kind not in {records.START, records.WATCH, records.QUERY}:
             return record.epoch == self.epoch and self._add_run_record(record)
         return True
@@ -254,30 +274,38 @@ class History:
             record.kind == records.STEP_STARTED and step_id in self.steps
         ):
             return False
-        if self.steps.setdefault(step_id, record) is record:
-            self._first_by_key_name.setdefault(record.key or step_id, record)
+        self.steps.setdefault(step_id, record)
         self.recent_pauses.clear()
         if record.kind == records.STEP_STARTED:
-            self._begun_by_step_key[self.step_key(step_id)] = record
+            key = self.step_key(step_id)
+            self._begun_by_step_key[key] = record
+            if self.keys.are_kept:  # its next result has the same ID
+                self._seen_ids.pop(key, None)
         elif record.kind == records.STEP_CLOSED:
             self.closed_steps[step_id] = record
         elif record.kind in _RESULT_KINDS:
             self.results[step_id] = record
+            if self._has_failed_alone(record):
+                self._lone_failures.add(record)
             self.pending_requests.pop(record.request or "", None)
         self._append_event(record)
         return True
 
     def _add_run_record(self, record: Record) -> bool:
         match record.kind:
+            case records.VERSION if record.name == records.KEPT_KEYS_VERSION:
+                self._prepare_retry()
             case records.VERSION if record.name not in self.versions:
                 self.versions[record.name] = record
                 self._append_event(record)
             case records.RETRY if record.place in self.steps:
-                self._apply_retry(record.place)
+                self._apply_retry(record)
             case records.REOPEN if self.state == records.FAILURE:
-                self._apply_reopen()
+                self._apply_reopen(record)
             case records.WARNING if record.place not in self.warnings:
                 self.warnings[record.place] = record
+            case records.ACCEPT_ARGUMENTS:
+                self.accepted_position = self._event_count
             case records.DIRECT_SEND if record.key not in self.direct_sends:
                 self.direct_sends[record.key] = record
             case records.SET_ASIDE:
@@ -295,6 +323,7 @@ class History:
             case records.RELEASED:
                 self.released_position = int(max(self.last_begun_position(()), record.after - 1))
             case records.ENDED if self.end_record is None and record.after == self.reopen_count:
+                record.position = self._event_count
                 self.end_record = record
                 self.may_be_listed = True
                 self.released_position = int(self.last_begun_position(()))
@@ -331,18 +360,26 @@ class History:
             if request.kind != records.SIGNAL or id_ not in self._consumed_ids
         }
         self._event_count = 0
+        self.accepted_position = 0
         self.direct_sends = {}
         self.set_aside = {}
         self.has_old_records = not record.format
         self.delivered_position = -1
-        self._key_renewals = {}
         self.stopped_steps = set()
         self.reopened_children = set()
         self._start_new_epoch()
+        self.keys = StepKeys(self.start.id if self.start else "", self.epoch)
         return True
 
-    def _apply_retry(self, step_id: str) -> None:
+    def _prepare_retry(self) -> None:
+        self.keys.are_kept = True
+        if (cancel := self.late_parent_cancel) is not None:
+            self.events.remove(cancel)
+            del self._seen_ids[cancel.id]  # the parent may cancel it again
+
+    def _apply_retry(self, retry: Record) -> None:
         """Forget a step, and all steps that the run began after this step had ended."""
+        step_id = retry.place
         first = self.steps[step_id]
         cancels = [
             event.position
@@ -370,31 +407,83 @@ class History:
             )
             return event.place not in forgotten and not is_timer
 
+        keeps_keys = self.keys.are_kept and retry.reason != records.NEW_KEYS
+        if keeps_keys:
+            self._prepare_repeats(forgotten)
+        renewed_names = self._names_to_renew(forgotten, retry) if keeps_keys else []
         self.events = list(filter(is_kept, self.events))
         self.reopened_children -= forgotten
         self.retry_count += 1
         self.has_timeout = False
+        self.continued_ms = retry.at_ms
         self._start_new_epoch()
+        for name in renewed_names:
+            self.keys.renew(name, self.epoch)
+        if not keeps_keys:
+            self._renew_unused_keys()
 
-    def _reopen_for_parent(self, cancel_id: str) -> bool:
+    def _renew_unused_keys(self) -> None:
+        firsts = self.steps.values()
+        borrowed = [name for first in firsts for name in first.borrowed_keys.splitlines()]
+        self.keys.renew_all(self.epoch, kept_names=[*map(_key_name, firsts), *borrowed])
+
+    def _names_to_renew(self, step_ids: set[str], retry: Record) -> list[str]:
+        """Return the names of the keys that these steps have used up."""
+        owners = {_key_name(first): first for first in self.steps.values()}
+        for first in self.steps.values():
+            for name in first.borrowed_keys.splitlines():
+                if name not in owners or owners[name].step not in _CALL_STEPS:
+                    owners[name] = first
+
+        def is_used_up(first: Record) -> bool:
+            result = self.results.get(first.place)
+            if result is not None and result.kind == records.STEP_DONE:
+                return True
+            # With its old key, a child would only report its old end.
+            is_continued = first.place == retry.place and retry.reason == records.SAME_CHILD
+            return first.step == "workflow" and not is_continued
+
+        return [name for name, one in owners.items() if one.place in step_ids and is_used_up(one)]
+
+    def _prepare_repeats(self, step_ids: set[str]) -> None:
+        """Keep what these steps need in order to run again with the same keys."""
+        for event in self.events:
+            has_failed = event.kind in {records.ATTEMPT_FAILED, records.STEP_FAILED}
+            if has_failed and event.place in step_ids and event.reason not in _UNTRIED_REASONS:
+                self.keys.earlier_attempts[self.step_key(event.place)] += 1
+        for step_id in step_ids:
+            may_be_revoked = self.results.get(step_id) not in self._lone_failures
+            if self.steps[step_id].step == "task" and may_be_revoked:
+                self.keys.lift_revocation(self.step_key(step_id))
+
+    def _has_failed_alone(self, result: Record) -> bool:
+        """Return whether a task has failed by itself, while nothing else has happened."""
+        if result.kind != records.STEP_FAILED or result.epoch or result.reason == records.CANCEL:
+            return False
+        began_after = self.steps[result.place].after
+        since = takewhile(lambda event: event.position > began_after, reversed(self.events))
+        return all(event.place == result.place for event in since)
+
+    def _reopen_for_parent(self, reopen: Record) -> bool:
         """Reopen a child that has failed, or that only its parent has cancelled."""
+        cancel_id = reopen.request or ""
         cancels = [event for event in self.events if event.kind == records.CANCEL]
         if self.state == records.CANCELLED and all(one.id == cancel_id for one in cancels):
             self.events = [event for event in self.events if event not in cancels]
             self._seen_ids.pop(cancel_id, None)  # the parent may cancel it again
         elif self.state != records.FAILURE:
             return False
-        self._apply_reopen()
+        self._apply_reopen(reopen)
         return True
 
-    def _apply_reopen(self) -> None:
+    def _apply_reopen(self, reopen: Record) -> None:
         """Forget the run's end, its last failed children, and the last steps that did no work."""
         last_begun = max((step.after for step in self.steps.values()), default=0)
         tried = {one.place for one in self.events if one.kind == records.ATTEMPT_FAILED}
         self.stopped_steps = {
             step_id
             for step_id, result in self.results.items()
-            if result.reason in {records.CANCEL, records.NOT_CALLED}
+            if result.reason in _UNTRIED_REASONS
             and result.position > last_begun
             # A task that has been tried must not come back with another key.
             and (self.steps[step_id].step == "function" or step_id not in tried)
@@ -412,9 +501,13 @@ class History:
             self._seen_ids.pop(self.results[step_id].id, None)
         self.reopen_count += 1
         self.has_timeout = False
-        for step_id in self.stopped_steps:
-            if (first := self.steps[step_id]).step == "task":  # its ID stays revoked
-                self._key_renewals[first.key or step_id] = f"~{self.reopen_count}"
+        self.continued_ms = reopen.at_ms
+        if self.keys.are_kept:
+            self._prepare_repeats(self.stopped_steps)
+        else:
+            for step_id in self.stopped_steps:
+                if (first := self.steps[step_id]).step == "task":  # its ID stays revoked
+                    self.keys.add_suffix(_key_name(first), f"~{self.reopen_count}")
         self.events = [
             event
             for event in self.events
@@ -423,6 +516,8 @@ class History:
             and not (event.kind == records.STEP_CLOSED and event.after >= last_begun)
         ]
         self._drop_forgotten_records()
+        if not self.keys.are_kept:
+            self._renew_unused_keys()
 
     def _start_new_epoch(self) -> None:
         self.epoch = f"{self.restart_count}.{self.retry_count}"
@@ -438,9 +533,6 @@ class History:
             self.forced_cancel = None
         if self.terminating_cancel not in kept:
             self.terminating_cancel = None
-        self._first_by_key_name = {
-            name: one for name, one in self._first_by_key_name.items() if one in kept
-        }
         self.steps = {at: one for at, one in self.steps.items() if one in kept}
         self.results = {at: one for at, one in self.results.items() if one in kept}
         self.closed_steps = {at: one for at, one in self.closed_steps.items() if one in kept}

@@ -37,9 +37,18 @@ WATCH: Final = "watch"
 """The kind of record by which a caller waits for the run's result, until `due_ms`."""
 QUERY: Final = "query"
 RETRY: Final = "retry"
+NEW_KEYS: Final = "new keys"
+"""The `reason` in a retry that also renews the keys of the steps that haven't succeeded."""
+SAME_CHILD: Final = "same child"
+"""The `reason` in the retry of a step whose child run the operator has continued, too."""
+KEPT_KEYS_VERSION: Final = "leveret: this retry needs a worker of version 2.0 or later"
+"""The name of the version record after which a retry keeps keys. A worker that would derive other
+keys doesn't know it, and so leaves the run to one that does."""
 REOPEN: Final = "reopen"
 """The kind of record that continues a failed run, and keeps its completed steps and their keys.
 If the run's parent sends it, `request` is the ID of the parent's cancel, which it undoes."""
+ACCEPT_ARGUMENTS: Final = "accept-arguments"
+"""The kind of record after which a replay may give the steps so far other arguments."""
 CONTINUING_KINDS: Final = (RETRY, REOPEN)
 NOT_CALLED: Final = "not called"
 """The `reason` in the result of a function that doesn't take the arguments that it was given."""
@@ -76,6 +85,8 @@ ANSWERED: Final = "answered"
 """The `step` in a `SET_ASIDE` record if the sender of the update has got the reason."""
 DISCARDED: Final = "discarded"
 """The `reason` in a `SET_ASIDE` record if the code must not see the signal at all."""
+INTERRUPTED: Final = "interrupted"
+"""The kind of record that counts an attempt without a result. `request` is the step's key."""
 RESTART: Final = "restart"
 PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
@@ -118,12 +129,13 @@ LISTED_STATES: Final = (STATE_PAUSED, *ENDED_STATES)
 STUCK_PAUSE_NAME: Final = "Stuck"
 """The name in a PAUSED record that a node writes, because nothing would wake the run."""
 
-RECORD_FORMAT: Final = 3
+RECORD_FORMAT: Final = 4
 """The `format` of the start records and the workers' records that this version writes."""
 
 _STRING_HEADERS: Final = (
     *("run", "place", "name", "step", "epoch", "traceparent", "tenant"),
     *("qualname", "arguments", "key", "child", "reason", "ordered_group", "versions", "types"),
+    *("non_defaults", "borrowed_keys"),
 )
 _INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format")
 _HEADER_TYPES: Final = dict.fromkeys(_STRING_HEADERS, str) | dict.fromkeys(_INTEGER_HEADERS, int)
@@ -151,8 +163,12 @@ class Record:
     """The qualified name of a step's function."""
     arguments: str = ""
     """A digest of a step's arguments."""
+    non_defaults: str = ""
+    """The same without the fields that have their defaults, if there are any."""
     key: str = ""
     """The name from which a step's idempotency key is derived, if that isn't the step's ID."""
+    borrowed_keys: str = ""
+    """The names of other keys that the step is the first to get in its arguments, one per line."""
     child: str = ""
     """The run ID of a child workflow, if that isn't the step's key."""
     reason: str = ""

@@ -721,7 +721,7 @@ class App(Forwarders):
             name: str = "",
             keep: float | None = None,
             timeout: Duration | None = None,
-            pause_on_changed_arguments: bool = False,
+            pause_on_changed_arguments: bool | None = None,
             fair_by: Any = None,
             ordered_by: Any = None,
             ordered_until_end: bool = False,
@@ -735,7 +735,7 @@ class App(Forwarders):
         name: str = "",
         keep: float | None = None,
         timeout: Duration | None = None,
-        pause_on_changed_arguments: bool = False,
+        pause_on_changed_arguments: bool | None = None,
         fair_by: Any = None,
         ordered_by: Any = None,
         ordered_until_end: bool = False,
@@ -745,8 +745,8 @@ class App(Forwarders):
         - `name`: the name that workers know it by. The default is its module and function name.
         - `keep`: how many seconds a finished run is kept. The default is `result_expires`.
         - `timeout`: after how many seconds a run is ended with `TimedOut`.
-        - `pause_on_changed_arguments`: pause a run, instead of only warning, if a replay gives a
-          step other arguments than the recorded ones.
+        - `pause_on_changed_arguments`: with False, only warn if a replay gives a step other
+          arguments than the recorded ones. By default, that pauses the run.
         - `fair_by`: the key by which new runs take turns: an argument's name, a list of names, or
           a function of the arguments.
         - `ordered_by`: the key whose runs start in order, each when the previous one has ended or

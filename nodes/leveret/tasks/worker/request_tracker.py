@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import trio
 
-from leveret.task_protocol.revocations import stamp_keys
+from leveret.task_protocol.revocations import revocation_id, stamp_keys
 from leveret.task_protocol.work_reports import HANGING_TASK, RunningWork, WorkReport
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.signature import as_list
@@ -153,7 +153,7 @@ class RequestTracker:
 
     def is_revoked(self, request: Request) -> bool:
         """Return whether a task is revoked, by its ID or by a stamp."""
-        return request.id in self.revoked or (
+        return revocation_id(request.id, request.headers) in self.revoked or (
             bool(self.revoked_stamps and request.stamps)
             and not self.revoked_stamps.keys().isdisjoint(stamp_keys(request.stamps))
         )

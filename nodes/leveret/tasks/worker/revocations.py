@@ -21,7 +21,7 @@ from leveret.client import ClientError, Message
 from leveret.extensions import revocations
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import is_generated_id, timestamp_of
-from leveret.task_protocol.revocations import REUSE_AFTER_S, stamp_keys
+from leveret.task_protocol.revocations import REUSE_AFTER_S, revocation_id, stamp_keys
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import OperationChannel
@@ -93,7 +93,7 @@ class StoredRevocations:
         """Return whether the worker must ask `includes` before it starts a call."""
         if not self._is_current:
             return self.is_supported
-        return self._filter.matches(request.id) or (
+        return self._filter.matches(revocation_id(request.id, request.headers)) or (
             bool(request.stamps) and any(map(self._filter.matches, stamp_keys(request.stamps)))
         )
 
@@ -103,7 +103,8 @@ class StoredRevocations:
         Raises:
             RequeueMessage: the broker can't say.
         """
-        times = await self._lookups.get((request.id, *stamp_keys(request.stamps)))
+        id_ = revocation_id(request.id, request.headers)
+        times = await self._lookups.get((id_, *stamp_keys(request.stamps)))
         if times is None:
             raise RequeueMessage
         id_revoked_s, *stamps_revoked_s = times

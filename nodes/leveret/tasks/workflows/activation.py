@@ -36,6 +36,7 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.validation import convert_arguments
 
 from . import messages, progress
+from .address import RunAddress, unscoped_id
 from .attempt import FailureReporter, ThreadRunner
 from .delivered import DeliveredRecord
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, TimedOut, UnknownRun, pause_reason
@@ -260,6 +261,8 @@ class WorkflowActivation:
         self._writer.start_id = history.start.id
         if history.end_record is not None:
             return await self._handle_finished_run(history.end_record)
+        if history.tenant and await self._join_unscoped_run():
+            return list(self._wakeups)
         if history.awaits_turn and self._is_woken_early():
             return list(self._wakeups)  # the start's own wake-up follows, and finds their records
         if await self._time_out_if_due():
@@ -292,6 +295,25 @@ class WorkflowActivation:
             return await self._pause(self._pause_error)
         result = None if self._pause_error else self._replay.scheduler.result
         return await self._finish_run(result or Error(Cancelled(CANCELLED_MESSAGE)))
+
+    async def _join_unscoped_run(self) -> bool:
+        """Pass a tenant's start on to its run with the same ID, if that was stored without a scope.
+
+        The caller can't look for that run, because an outbox must work without the broker.
+        """
+        history = self._history
+        name, stored_id = records.split_history_queue_name(self._history_queue)
+        run_id = unscoped_id(history.tenant, stored_id)
+        if run_id == stored_id or history.steps or history.restart_count:
+            return False
+        address = RunAddress(self._workflow.app, name, run_id, history.tenant)
+        if (holder := await self._writer.run_operation(address.find_holder)) is None:
+            return False
+        for request in history.pending_requests.values():
+            watch = Record(records.WATCH, request.id, reply_to=request.reply_to)
+            await self._writer.send(messages.history_and_wakeup_message(watch, holder))
+        await self._lock.delete_run()
+        return True
 
     def _is_still_stuck(self) -> bool:
         """Return whether a node has paused the run, and callers have only looked at it since."""
@@ -821,9 +843,21 @@ class WorkflowActivation:
             name, run_id = records.split_history_queue_name(self._history_queue)
             request = Request(name, run_id, args=(), kwargs={})
             await self._worker.report_failure(request, "a workflow run", result.error)
+        if isinstance(result, Value):
+            self._warn_of_unread(self._replay.unread_signals())
         await self._report_end(meta)
         await self._answer_queries()
         return handled_wakeups
+
+    def _warn_of_unread(self, unread: list[Record]) -> None:
+        """Log the signals that the run has missed. The sender of an update gets an error."""
+        if names := sorted({one.name for one in unread if not one.reply_to}):
+            log.warning(
+                "the workflow run %s has ended without reading these signals: %s. If their senders "
+                "must learn that, send them as updates",
+                self._history_queue,
+                ", ".join(names),
+            )
 
     async def _stop_abandoned_work(self, forced: Record) -> None:
         """Stop the tasks and children that were open at a forced cancel, even without a replay."""
@@ -832,8 +866,8 @@ class WorkflowActivation:
             has_ended = step_id in history.results or step_id in history.closed_steps
             if first.position < forced.position and not has_ended:
                 await self._writer.stop_work(
+                    history,
                     first,
-                    history.step_key(step_id),
                     is_forced=True,
                     terminate=history.terminating_cancel is not None,
                 )
@@ -926,6 +960,10 @@ class WorkflowActivation:
             for record, _ in handled_wakeups:
                 if record.id in history.pending_requests:
                     await self._reply_with_result(record, meta)
+        late_ids = {one.id for one in history.events if one.position > end.position}
+        self._warn_of_unread(
+            [one for one in self._wakeups_of_kind(records.SIGNAL) if one.id in late_ids]
+        )
         if any(query.record.name for query in self.reader.queries):
             await self._replay_new_records()
         await self._answer_queries()

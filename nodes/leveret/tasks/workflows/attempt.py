@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import math
 import threading
@@ -29,6 +30,7 @@ from leveret.tasks.signature import Signature
 from leveret.tasks.task import Task, task_from_function
 
 from . import calls, messages
+from .address import unscoped_id
 from .context import StepContext, running_function
 from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, as_exception
 from .scheduler import Step
@@ -48,6 +50,9 @@ class ThreadRunner(Protocol):
 class Attempt:
     """One call of a step's function.
 
+    number: counts all attempts with this key, from 1.
+    is_repeat: an earlier worker may have begun the previous attempt, and has left no result.
+    will_retry: returns whether another attempt follows this error.
     may_begin: returns whether the worker still has the run. The function's thread calls it.
     may_skip: don't begin the function if the step is cancelled while it waits for a thread.
     """
@@ -59,6 +64,9 @@ class Attempt:
         writer: RunWriter,
         in_thread: Callable[[Callable[[], Any]], Awaitable[Any]],
         *,
+        number: int,
+        is_repeat: bool,
+        will_retry: Callable[[BaseException], bool],
         may_begin: Callable[[], bool],
         may_skip: bool,
         tenant: str,
@@ -71,6 +79,10 @@ class Attempt:
         """Whether the function was kept from beginning, so that the attempt doesn't count."""
         self._has_begun = False
         self._is_interrupted = False
+        self._is_repeat = is_repeat
+        self._will_retry = will_retry
+        self._given_up_with: Exception | None = None
+        """The attempt's error if the run has stopped waiting, whatever a thread returns later."""
         self._heartbeat_count = 0
         self._begin_lock = threading.Lock()
         self._may_begin = may_begin
@@ -86,11 +98,12 @@ class Attempt:
         self._deadline = trio.current_time() + remaining_s
         self._scope = trio.CancelScope(deadline=self._deadline)
         workflow, run_id = records.split_history_queue_name(writer.run)
+        self._stored_run_id = run_id
         self._context = StepContext(
             workflow,
-            run_id,
+            unscoped_id(tenant, run_id),
             key,
-            step.failed_attempts + 1,
+            number,
             lambda: self._should_stop,
             partial(self._call_on_trio, self._expect_heartbeat),
             lambda info: self._call_on_trio(partial(on_progress, info)),
@@ -99,7 +112,7 @@ class Attempt:
     def running_work(self) -> RunningWork | None:
         """Describe the attempt, unless it still waits for a thread."""
         queue = records.wakeup_queue_name(self._context.workflow)
-        report = WorkReport(HANGING_STEP, queue, self._step.name, self._context.run_id)
+        report = WorkReport(HANGING_STEP, queue, self._step.name, self._stored_run_id)
         return RunningWork(self, report, self._heartbeat_count) if self._has_begun else None
 
     def cancel(self) -> None:
@@ -134,7 +147,7 @@ class Attempt:
         """Return the function's result, or raise its exception.
 
         Raises:
-            TimedOut: a time-out has expired, or the attempt was abandoned or withdrawn.
+            TimedOut: a time-out has expired. Cancelled: the attempt was stopped.
         """
         if isinstance(self._call.func, Signature):
             raise TypeError(
@@ -155,9 +168,14 @@ class Attempt:
             self.has_succeeded = True
             return value
         self._should_stop = True
-        if self._is_interrupted:
-            raise Cancelled(CANCELLED_MESSAGE)
-        raise TimedOut(f"the step {self._step.name} has timed out")
+        self._given_up_with = self._stop_error()
+        raise self._given_up_with
+
+    def _stop_error(self) -> Exception:
+        """Return the error of an attempt that was stopped from outside."""
+        if self._is_interrupted or self.is_abandoned or self._scope.deadline == math.inf:
+            return Cancelled(CANCELLED_MESSAGE)
+        return TimedOut(f"the step {self._step.name} has timed out")
 
     async def _call_function(self) -> object:
         if self._step.on_asyncio or inspect.iscoroutinefunction(self._call):
@@ -205,23 +223,44 @@ class Attempt:
         if self._app.conf.task_hide_arguments:
             request._hide_arguments()
         request.retries = self._step.failed_attempts
+        request.timelimit = options.timeout_s, None
+        queue = records.wakeup_queue_name(context.workflow)
+        request.delivery_info = {
+            "exchange": "",
+            "routing_key": queue,
+            "queue": queue,
+            "priority": 0,
+            "redelivered": self._is_repeat,
+        }
         request.headers = tenants.to_headers(self._tenant)
         fields = {"task": task, "task_id": context.key, "args": call.args, "kwargs": call.keywords}
         call_token = current_call.set((task, request))
         step_token = running_function.set(context)
         results: list[object] = []
-        state = states.SUCCESS
+        error = None
         try:
             signals.task_prerun.send(task, **fields)
             yield results
-        except BaseException as error:
-            state = states.FAILURE
-            results = [error]
+        except BaseException as raised:
+            error = raised
             raise
         finally:
-            signals.task_postrun.send(task, **fields, retval=results[0], state=state)
+            state, value = self._outcome(results, error)
+            signals.task_postrun.send(task, **fields, retval=value, state=state)
             running_function.reset(step_token)
             current_call.reset(call_token)
+
+    def _outcome(self, results: list[object], error: BaseException | None) -> tuple[str, object]:
+        """Return the state of the attempt, and its value or error, as the run sees them."""
+        if self._given_up_with is not None:
+            error = self._given_up_with
+        elif isinstance(error, asyncio.CancelledError) or _is_trio_cancellation(error):
+            error = self._stop_error()
+        if error is None:
+            return states.SUCCESS, results[0]
+        if isinstance(error, Cancelled):
+            return states.REVOKED, error
+        return states.RETRY if self._will_retry(error) else states.FAILURE, error
 
     def _begin(self) -> None:
         """Raise Cancelled if the function must not begin, after it has waited for its turn."""
@@ -246,7 +285,7 @@ class Attempt:
         self._scope.deadline = min(self._deadline, _after(self._step.options.heartbeat_timeout_s))
 
 
-def _is_trio_cancellation(error: BaseException) -> bool:
+def _is_trio_cancellation(error: BaseException | None) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return error.subgroup(trio.Cancelled) is not None
     return isinstance(error, trio.Cancelled)

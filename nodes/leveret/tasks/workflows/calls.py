@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import json
 from collections import deque
@@ -16,10 +15,12 @@ from functools import partial
 from hashlib import blake2b
 from pathlib import PurePath
 from types import CodeType, FunctionType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from leveret.tasks.runtime.validation import convert_arguments
+
+from .fields import field_defaults, field_names
 
 _ATOMS: Final = frozenset({str, int, float, bool, type(None)})
 _PRINTABLE_TYPES: Final = (
@@ -133,51 +134,69 @@ def _names_in(code: CodeType) -> set[str]:
 
 
 def digest(arguments: str) -> str:
-    """Return a digest of an `arguments_text` that is the same in each process."""
+    """Return a digest of a text that is the same in each process."""
     return blake2b(arguments.encode(), digest_size=8).hexdigest()
 
 
-def arguments_text(call: partial[Any]) -> str:
-    """Return the data in a call's arguments as JSON, or "" if it can't be read."""
+class ArgumentsText(NamedTuple):
+    """The data in a call's arguments as JSON, or "" if it can't be read."""
+
+    whole: str
+    without_defaults: str
+    """The same without the fields that have their defaults, so that a class can get a new one."""
+
+    def digests(self) -> tuple[str, str]:
+        """Return a digest of each text. The second is empty if the texts are equal."""
+        is_equal = self.whole == self.without_defaults
+        return digest(self.whole), "" if is_equal else digest(self.without_defaults)
+
+
+def arguments_text(call: partial[Any]) -> ArgumentsText:
+    """Return the data in a call's arguments."""
     arguments: list[object] = [call.args, call.keywords]
     if isinstance(call.func, FunctionType) and _lambda_code(call.func) is not None:
         arguments.append(call.func.__defaults__)
         for cell in call.func.__closure__ or ():
             with suppress(ValueError):  # the variable has no value yet
                 arguments.append(cell.cell_contents)
+    reader = _DataReader(omits_defaults=False)
     try:
-        return json.dumps(_comparable(arguments))
+        whole = json.dumps(reader.read(arguments))
+        if not reader.has_seen_fields:
+            return ArgumentsText(whole, whole)
+        return ArgumentsText(whole, json.dumps(_DataReader(omits_defaults=True).read(arguments)))
     except Exception:  # noqa: BLE001 - a cycle, or a property of the user's class that raises
-        return ""
+        return ArgumentsText("", "")
 
 
-def _comparable(value: Any) -> object:
-    """Return a value as JSON data. Of an object that isn't data, only its class counts."""
-    if type(value) in _ATOMS:
-        return value
-    if isinstance(value, Enum):
-        return _comparable(value.value)
-    if isinstance(value, list | tuple | deque):
-        return [_comparable(one) for one in value]
-    if isinstance(value, set | frozenset):
-        return sorted(map(_comparable, value), key=repr)
-    if isinstance(value, _PRINTABLE_TYPES):
-        return str(value)
-    fields = value if isinstance(value, dict) else _fields_of(value)
-    if fields is None:
-        return type(value).__name__
-    return dict(sorted((str(_comparable(key)), _comparable(one)) for key, one in fields.items()))
+class _DataReader:
+    """Turns values into JSON data. Of an object that isn't data, only its class counts."""
 
+    def __init__(self, *, omits_defaults: bool) -> None:
+        self.has_seen_fields = False
+        self._omits_defaults = omits_defaults
 
-def _fields_of(value: object) -> dict[str, object] | None:
-    """Return the fields of a dataclass, a pydantic model, a struct or an attrs class."""
-    kind: Any = type(value)
-    if dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind)]
-    else:
-        names = (
-            getattr(kind, "model_fields", None)
-            or getattr(kind, "__struct_fields__", None)
-            or [field.name for field in getattr(kind, "__attrs_attrs__", ())]
-        )
-    return {name: getattr(value, name, None) for name in names} or None
+    def read(self, value: Any) -> object:
+        if type(value) in _ATOMS:
+            return value
+        if isinstance(value, Enum):
+            return self.read(value.value)
+        if isinstance(value, list | tuple | deque):
+            return [self.read(one) for one in value]
+        if isinstance(value, set | frozenset):
+            return sorted(map(self.read, value), key=repr)
+        if isinstance(value, _PRINTABLE_TYPES):
+            return str(value)
+        if isinstance(value, dict):
+            return dict(sorted((str(self.read(key)), self.read(one)) for key, one in value.items()))
+        return self._read_fields(value) or type(value).__name__
+
+    def _read_fields(self, value: object) -> dict[str, object]:
+        names = sorted(field_names(type(value)))
+        self.has_seen_fields |= bool(names)
+        fields = {name: self.read(getattr(value, name, None)) for name in names}
+        if self._omits_defaults:
+            for name, default in field_defaults(type(value)).items():
+                if fields[name] == self.read(default):
+                    del fields[name]
+        return fields

@@ -8,12 +8,21 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from leveret.task_protocol.histories import records
+from leveret.task_protocol.revocations import revocation_id
 from leveret.tasks.endpoint.result_cache import ABORTED
 from leveret.tasks.execution.step_errors import is_step
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.current import current_call
 
+from .address import unscoped_id
 from .errors import Cancelled
 from .progress import PROGRESS, progress_info
+
+EARLIER_ATTEMPTS_HEADER: Final = "step-earlier-attempts"
+"""The number of attempts that a task has had before an operator retried its run."""
+_REPEATED_HEADER: Final = "step-repeated-retries"
+"""The values of `retries` with which a task was delivered again."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +35,7 @@ class StepContext:
     key: str
     """The step's idempotency key, which is the same in each attempt."""
     attempt: int
-    """1 in the first attempt, 2 in the first retry, and so on."""
+    """1 in the first attempt, and higher in each retry and in each repeat after a crash."""
     _should_stop: Callable[[], bool] = field(repr=False)
     _on_heartbeat: Callable[[], None] = field(default=lambda: None, repr=False)
     _on_progress: Callable[[object], None] = field(default=lambda _: None, repr=False)
@@ -54,6 +63,16 @@ class StepContext:
 running_function: Final[ContextVar[StepContext | None]] = ContextVar("step", default=None)
 
 
+def _task_attempt(request: Request) -> int:
+    """Return the number of a task's attempt. Its retries inherit the headers."""
+    if request.delivery_info.get("redelivered"):
+        repeated = request.headers.setdefault(_REPEATED_HEADER, [])
+        if request.retries not in repeated:
+            repeated.append(request.retries)
+    repeat_count = len(request.headers.get(_REPEATED_HEADER, ()))
+    return int(request.headers.get(EARLIER_ATTEMPTS_HEADER, 0)) + repeat_count + request.retries + 1
+
+
 def current_step() -> StepContext:
     """Return the step that this function or task is executing.
 
@@ -72,7 +91,8 @@ def current_step() -> StepContext:
     workflow, run_id = records.split_history_queue_name(request.reply_to or "")
 
     def is_aborted() -> bool:
-        history = app.AsyncResult(request.id).history if app.has_results else ()
+        id_ = revocation_id(request.id, request.headers)
+        history = app.AsyncResult(id_).history if app.has_results else ()
         has_stop = any(state == ABORTED for state, _ in history)
         if has_stop and request.task_context is not None:
             request.task_context.notice_terminate()
@@ -80,9 +100,9 @@ def current_step() -> StepContext:
 
     return StepContext(
         workflow,
-        run_id,
+        unscoped_id(tenants.from_headers(request.headers), run_id),
         request.id,
-        request.retries + 1,
+        _task_attempt(request),
         is_aborted,
         _on_progress=lambda info: task.update_state(state=PROGRESS, meta=info),
     )

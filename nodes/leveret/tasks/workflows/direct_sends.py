@@ -40,6 +40,11 @@ class DirectSends(Destination):
         self._scheduler = scheduler
         self._counts: dict[str, int] = {}
 
+    @property
+    def tenant(self) -> str:
+        """The tenant of the run. The worker's own thread has none."""
+        return self._history.tenant
+
     def call_once(self, app: App, call: Signature, send: Callable[[], Any]) -> Any:
         """Send a call unless the history has it. A replay gets a result with the same IDs."""
 

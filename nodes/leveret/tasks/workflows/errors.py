@@ -52,6 +52,16 @@ class UnknownRun(CeleryError, LookupError):
         )
 
 
+class RunEnded(UnknownRun):
+    """The run has ended, so it can't get a signal or a cancel. Later, it is only unknown."""
+
+    @classmethod
+    def before(cls, run: str, what: str, state: str) -> RunEnded:
+        """Create the error for a run, given its history queue and what has come too late."""
+        workflow, id_ = split_history_queue_name(run)
+        return cls(f"run {id_} of {workflow} has already ended ({state}), so it didn't get {what}")
+
+
 def is_outdated(error: object) -> bool:
     """Return whether an error says that a value's class has changed since the value was sent."""
     return isinstance(error, ValidationError) and error.is_outdated

@@ -25,6 +25,7 @@ from leveret.tasks.signature import Signature
 from leveret.tasks.support.introspection import signature_of
 
 from . import calls
+from .address import unscoped_id
 from .errors import Cancelled
 from .misfits import convert_or_pause, keep_plain
 from .nursery import BranchGroup, Nursery, returns_coroutine
@@ -159,9 +160,9 @@ class StepCaller:
         call = calls.snapshot(workflow, args, kwargs)
         name = f"start {workflow.name}"
         arguments = calls.arguments_text(call)
-        self._check_keys(name, arguments)
-        digest = calls.digest(arguments)
-        return workflow.run(await self._await_step("send", name, call=call, arguments=digest))
+        self._check_keys(name, arguments.whole)
+        run_id = await self._await_step("send", name, call=call, arguments=arguments.digests())
+        return workflow.run(run_id)
 
     async def _call(self, call: partial[Any], key_name: str, *, on_asyncio: bool = False) -> Any:
         target: Any = call.func
@@ -184,7 +185,7 @@ class StepCaller:
             name = qualname.rpartition(".")[2] if self._options.name else calls.short_name(target)
         self._options.check_for(kind)
         arguments = calls.arguments_text(call)
-        self._check_keys(name, arguments)
+        self._check_keys(name, arguments.whole)
         step = self._new_step(
             kind,
             name,
@@ -192,9 +193,10 @@ class StepCaller:
             call=call,
             qualname=qualname,
             former_name=former_name,
-            arguments=calls.digest(arguments),
+            arguments=arguments.digests(),
             on_asyncio=on_asyncio,
         )
+        step.borrowed_keys = self._borrow_keys(step, arguments.whole)
         value = await suspend_branch(step)
         subject = f"the result of step {step.step_id} ({name})"
         convert = partial(self._convert_result, step, target, value, subject)
@@ -229,6 +231,17 @@ class StepCaller:
                     name,
                 )
 
+    def _borrow_keys(self, step: Step, arguments: str) -> str:
+        """Name the keys that the code has read for a branch, and that now reach one of its steps.
+
+        They belong to this step, so that a retry keeps or renews them with its own key.
+        """
+        unpassed = self._replay.unpassed_keys
+        if not unpassed:
+            return ""
+        names = [unpassed.pop(key, "") for key in UUID_PATTERN.findall(arguments)]
+        return "\n".join(name for name in names if name and name != step.key_name)
+
     def _key_name(self) -> str:
         """Return the name of the running branch's next key, which no other step has."""
         branch = self._scheduler.running_branch
@@ -252,7 +265,7 @@ class StepCaller:
             key_name = self._key_name()
         step = Step(self._scheduler.next_step_id(), kind, name, key_name=key_name, **fields)
         step.options = self._options
-        step.opened_ms = self._replay.now_ms
+        step.opened_ms = max(self._replay.now_ms, self._replay.history.continued_ms)
         return step
 
     def _await_step(self, kind: StepKind, name: str, **fields: Any) -> Awaitable[Any]:
@@ -268,7 +281,7 @@ class Flow(StepCaller):
     def __init__(self, workflow: WorkflowDefinition, replay: Replay, id_: str) -> None:
         assert replay.history.start is not None
         super().__init__(workflow, replay, StepOptions())
-        self.id = id_
+        self.id = unscoped_id(replay.history.tenant, id_)
         self._running_handler_count = 0
         seed = f"{replay.history.start.id} {replay.history.restart_count}"
         self._random = Random(seed)  # noqa: S311 - each replay needs the same numbers
@@ -287,7 +300,9 @@ class Flow(StepCaller):
         is_next_pass = reader in before.readers  # a loop collects keys for several steps
         if is_next_pass or (before.loop_readers and reader not in before.loop_readers):
             before.take()
-        key = self._replay.history.key_named(self._key_name())
+        name = self._key_name()
+        key = self._replay.history.keys.named(name)
+        self._replay.unpassed_keys[key] = name
         if is_next_pass:
             branch.key.loop_readers = before.readers
         branch.key.readers.add(reader)
@@ -429,8 +444,8 @@ class Flow(StepCaller):
     async def signal(self, run: RunHandle, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
         """Send a signal to another run as a step. The signal arrives exactly once."""
         call = calls.snapshot(run.signal, (name, payload), {})
-        digest = calls.digest(calls.arguments_text(partial(call, run.id)))
-        await self._await_step("send", f"signal {name}", call=call, arguments=digest)
+        digests = calls.arguments_text(partial(call, run.id)).digests()
+        await self._await_step("send", f"signal {name}", call=call, arguments=digests)
 
     @overload
     def on_signal(self, function: F, /) -> F: ...

@@ -15,13 +15,13 @@ from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
-from leveret.tasks.calls.outbox.starts import PendingStart
 from leveret.tasks.endpoint.deadlines import REQUESTS_MIN_S, Deadline
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.updates import Subscription
 from leveret.tasks.exceptions import OperationalError
 
 from . import messages
+from .address import RunAddress
 from .errors import UnknownRun
 from .progress import CHANGED
 from .state_reader import StoredState, check_exists, decode_end, read_state
@@ -34,12 +34,11 @@ SILENCE_MAX_S: Final = 15.0
 
 
 class RunStates:
-    """The `StateSource` of the run whose history is the queue `run`."""
+    """The `StateSource` of a run."""
 
-    def __init__(self, app: App, run: str) -> None:
+    def __init__(self, app: App, address: RunAddress) -> None:
         self._app = app
-        self._run = run
-        self._start = PendingStart(app, run)
+        self._address = address
         self._status = ""
         self._start_id = ""
         self._key = ""
@@ -80,27 +79,27 @@ class RunStates:
 
     def _ask_blocking(self) -> TaskMeta | StoredState | None:
         if not self._status:
-            self._start.wait()
+            self._address.wait()
         return self._app._transports.for_thread().run_operation(self._ask)
 
     async def _ask_async(self) -> TaskMeta | StoredState | None:
         if not self._status:
-            await self._start.wait_async()
+            await self._address.wait_async()
         return await self._app._transports.for_loop().run_check_async(self._ask)
 
     async def _ask(self, channel: OperationChannel) -> TaskMeta | StoredState | None:
         """Return the run's result or its state, or None if a worker will send the result."""
-        stored = await read_state(self._run, channel, with_end=True)
+        stored = await read_state(self._address.queue, channel, with_end=True)
         if stored is None:
-            await check_exists(self._run, channel)
+            await check_exists(self._address.queue, channel)
         elif stored.status not in records.ENDED_STATES:
             return stored
         elif (end := decode_end(stored, self._app.conf)) is not None:
             return end
         if not self._has_sent_watch:
             self._watch.reply_to = self._app.reply_to()
-            request = messages.history_and_wakeup_message(self._watch, self._run)
-            await channel.publish(request.body, self._run, properties=request.properties)
+            request = messages.history_and_wakeup_message(self._watch, self._address.queue)
+            await channel.publish(request.body, self._address.queue, properties=request.properties)
             self._has_sent_watch = True
         return None
 
@@ -131,7 +130,7 @@ class RunStates:
             self._must_ask = True
             return None
         if self._is_deleted and not report.is_ready:
-            raise UnknownRun.named(self._run)
+            raise UnknownRun.named(self._address.queue)
         is_outdated = self._status == records.STATE_PAUSED and not report.is_ready
         return None if report.status == states.PENDING or is_outdated else report
 

@@ -42,10 +42,13 @@ WARNINGS_MAX: Final = 10
 class Replay:
     """Feeds the records of a history to the scheduler.
 
-    is_strict: other arguments than the recorded ones are a mismatch, not only a warning.
+    is_strict: whether other arguments than the recorded ones are a mismatch, and not only a
+        warning. With None, the history decides.
     """
 
-    def __init__(self, history: History, conf: Configuration, *, is_strict: bool = False) -> None:
+    def __init__(
+        self, history: History, conf: Configuration, *, is_strict: bool | None = False
+    ) -> None:
         self.history = history
         self.scheduler = BranchScheduler(self._follows_rule)
         self.direct_sends = DirectSends(history, self.scheduler)
@@ -58,6 +61,8 @@ class Replay:
         """The reports of steps whose arguments differ from the recorded ones."""
         self.reread_keys: dict[str, int] = {}
         """For each `flow.key` that the code has read in several places, how many steps got it."""
+        self.unpassed_keys: dict[str, str] = {}
+        """The name of each `flow.key` that the code has read, and that no step has got yet."""
         self.unstored_refusals: list[tuple[Record, Exception]] = []
         """The reports of signals that were set aside, with the errors for their senders."""
         self.unsent_progress: deque[object] = deque(maxlen=UNSENT_PROGRESS_MAX)
@@ -115,6 +120,12 @@ class Replay:
         if new := events[self._applied_count : self._applied_count + count]:
             self._run_code(self._apply_records, new)
         return self._applied_count == len(events)
+
+    def unread_signals(self) -> list[Record]:
+        """Return the signals that have arrived, and that the code hasn't asked for."""
+        unapplied = self.history.events[self._applied_count :]
+        late = (event for event in unapplied if event.kind == records.SIGNAL)
+        return [*self.scheduler.unread_signals, *late]
 
     def close(self) -> None:
         """Unload the code. Its `finally` blocks run, but send nothing."""
@@ -303,6 +314,7 @@ class Replay:
             step.is_sent |= kind != records.STEP_STARTED
         elif kind == records.ATTEMPT_FAILED:
             step.failed_attempts += 1
+            step.failed_record_number = record.position
             step.retry_at_ms = record.due_ms
             step.is_sent = False
         else:
@@ -312,15 +324,21 @@ class Replay:
     def _compare_arguments(self, step: Step, record: Record) -> None:
         if record is not self.history.steps.get(step.step_id):
             return
-        if not record.arguments or record.arguments == step.arguments:
+        if not record.arguments or _has_same_arguments(step, record):
             return
         text = (
             f"step {step.step_id} ({step.name}) was recorded with other arguments than the code "
             f"passes now ({self.scheduler.awaiting_line(step)}). Either the code has changed, or "
             "it isn't deterministic: it may loop over a set, or read the clock"
         )
-        if self._is_strict:
-            raise Mismatch(text)
+        is_strict = self._is_strict
+        if is_strict is None:
+            is_strict = histories.requires_same_arguments(self.history, record)
+        if is_strict and record.position > self.history.accepted_position:
+            raise Mismatch(
+                f"{text}. Correct the code. If the recorded results are still right, use "
+                "resume_run with --accept-changed-arguments"
+            )
         self.warn(step.step_id, text)
 
     def warn(self, step_id: str, text: str) -> None:
@@ -328,6 +346,14 @@ class Replay:
         if len(self.warnings) < WARNINGS_MAX:
             body = text.encode(errors="replace")
             self.warnings.append(Record(records.WARNING, place=step_id, body=body))
+
+
+def _has_same_arguments(step: Step, record: Record) -> bool:
+    """Return whether the arguments are equal, except for fields that have their defaults."""
+    whole, non_defaults = step.arguments
+    if record.arguments == whole:
+        return True
+    return (record.non_defaults or record.arguments) == (non_defaults or whole)
 
 
 def _used_position(written: Record) -> int:

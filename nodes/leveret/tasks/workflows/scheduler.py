@@ -67,13 +67,17 @@ class Step:
     """The qualified name of the step's function, which a replay compares too."""
     former_name: str = ""
     """The name of a signature, or of a task in a `partial`, in a record without a `format`."""
-    arguments: str = ""
-    """A digest of the arguments."""
+    arguments: tuple[str, str] = ("", "")
+    """The digests for a record's `arguments` and `non_defaults`."""
     key_name: str = ""
     """The name from which the step's idempotency key is derived."""
+    borrowed_keys: str = ""
     on_asyncio: bool = False
     opened_ms: int = 0
+    """When the time for all attempts began. An operator's retry starts it again."""
     failed_attempts: int = 0
+    failed_record_number: int = 0
+    """The position in the history of the latest failed attempt."""
     retry_at_ms: int = 0
     after_record_number: int = 0
     """The position in the history of the record that led to this step."""

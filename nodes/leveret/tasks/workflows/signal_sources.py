@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from leveret.client import Channel, Message, MessageTooLarge, NotFound
-from leveret.client.errors import is_transient
+from leveret.client import Channel, Message, MessageTooLarge
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
@@ -21,7 +20,8 @@ from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.routing import Queue
 
 from . import messages
-from .errors import UnknownRun
+from .errors import RunEnded, UnknownRun
+from .state_reader import check_receiver
 from .writer import publish_confirmed
 
 if TYPE_CHECKING:
@@ -90,18 +90,7 @@ async def _forward_message(
         translated = None
         problem = error
     if translated is not None:
-        with suppress(OperationalError):  # if the run is unknown then, the message is kept
-            await PendingStart(app, run).wait_async()
-        try:
-            async with transport.connection.channel(confirms=False) as channel:
-                await channel.declare_queue(run, passive=True)
-            await publish_confirmed(transport, messages.history_and_wakeup_message(signal, run))
-        except MessageTooLarge as error:
-            problem = error
-        except NotFound as error:
-            if is_transient(error):
-                raise
-            problem = UnknownRun.named(run)
+        problem = await _send_signal(signal, run, app, transport)
     if problem is None:
         await message.ack()
     else:
@@ -111,3 +100,22 @@ async def _forward_message(
             problem,
         )
         await give_up(consuming, source.queue.name, message, source.workflow, problem)
+
+
+async def _send_signal(
+    signal: Record, run: str, app: App, transport: AsyncTransport
+) -> Exception | None:
+    """Send a signal to a run. Return the reason if the run can't get it."""
+    unsent_start: OperationalError | None = None
+    try:
+        await PendingStart(app, run).wait_async()
+    except OperationalError as error:
+        unsent_start = error
+    try:
+        await transport.run_operation(partial(check_receiver, run, signal, may_be_sent=True))
+        await publish_confirmed(transport, messages.history_and_wakeup_message(signal, run))
+    except (MessageTooLarge, RunEnded) as error:
+        return error
+    except UnknownRun as error:
+        return unsent_start or error
+    return None

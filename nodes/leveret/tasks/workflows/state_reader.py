@@ -17,7 +17,7 @@ from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
 from leveret.tasks.protocol import serialization
 
-from .errors import UnknownRun
+from .errors import NoAnswer, RunEnded, UnknownRun
 
 
 class StoredState(NamedTuple):
@@ -34,6 +34,40 @@ async def check_exists(run: str, channel: OperationChannel) -> None:
     """Raise `UnknownRun` if there is no such run."""
     with _unknown_if_missing(run):
         await channel.declare_queue(run, passive=True)
+
+
+async def check_receiver(
+    run: str, record: Record, channel: OperationChannel, *, may_be_sent: bool = False
+) -> None:
+    """Raise an error unless a run can still act on a record.
+
+    may_be_sent: a worker that has died may have sent this record, and it may have ended the run.
+
+    Raises:
+        UnknownRun: there is no such run. RunEnded, NoAnswer: it has ended.
+    """
+    if record.kind not in {records.SIGNAL, records.CANCEL}:
+        await check_exists(run, channel)
+        return
+    request = GetRunState(run, record_id=record.id if may_be_sent else "")
+    with _unknown_if_missing(run):
+        found = await channel.request(request, RunState)
+    if found.state not in records.ENDED_STATES or found.has_record:
+        return
+    if record.reply_to:
+        workflow, id_ = records.split_history_queue_name(run)
+        raise NoAnswer(f"run {id_} of {workflow} has ended without answering this update")
+    if record.kind == records.SIGNAL:
+        raise RunEnded.before(run, f"the signal {record.name!r}", found.state)
+    if found.state != records.CANCELLED:
+        raise RunEnded.before(run, "the cancel", found.state)
+
+
+async def find_state(run: str, channel: OperationChannel) -> RunState | None:
+    """Return the broker's answer about a run, or None if there is no such run."""
+    with suppress(UnknownRun), _unknown_if_missing(run):
+        return await channel.request(GetRunState(run), RunState)
+    return None
 
 
 @contextmanager

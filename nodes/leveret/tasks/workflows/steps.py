@@ -21,7 +21,9 @@ from leveret.client.tracing import continued
 from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.revocations import REVOCATION_ID_HEADER
 from leveret.task_protocol.work_reports import RunningWork
 from leveret.tasks import states
 from leveret.tasks.config.task_options import resolve_option
@@ -35,11 +37,14 @@ from leveret.tasks.signature import Signature
 from leveret.tasks.support.public_data import printable
 
 from . import calls, messages, progress
+from .address import RunAddress
 from .attempt import Attempt, FailureReporter, ThreadRunner
+from .context import EARLIER_ATTEMPTS_HEADER
 from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, original_error
 from .reader import HistoryReader
 from .replay import Replay
 from .scheduler import Step
+from .state_reader import check_receiver
 from .workflow import Run, Workflow
 from .writer import UNSTORABLE_ERRORS, RunWriter, failure_meta
 
@@ -105,6 +110,13 @@ class StepExecutor:
         self._interrupted_steps = set(islice(functions, RUNNING_ACTIONS_MAX))
         """The function steps that an earlier worker may have been executing. They are repeated even
         after a cancel, because the workflow can only undo work that it knows about."""
+        begun_position = self._history.last_begun_position()
+        self._uncounted_steps = {
+            step for step in self._interrupted_steps if step.failed_record_number <= begun_position
+        }
+        """Those whose latest attempt may have begun, until this worker has counted it."""
+        self._interruptions: dict[Step, Record] = {}
+        """The records that count such attempts, until they are stored."""
 
     def _may_have_begun(self, step: Step) -> bool:
         return (
@@ -299,10 +311,6 @@ class StepExecutor:
             ):
                 self.reader.notify()
 
-    @property
-    def _tenant(self) -> str:
-        return "" if self._history.start is None else self._history.start.tenant
-
     def _span(self, step: Step) -> AbstractContextManager[None]:
         """Return a context in which a step continues the trace that started the run."""
         start = self._history.start
@@ -315,14 +323,22 @@ class StepExecutor:
     def _new_attempt(self, step: Step) -> Attempt:
         key = self._key(step)
         may_skip = step not in self._interrupted_steps
+        is_repeat = step in self._uncounted_steps
+        if is_repeat:
+            self._uncounted_steps.remove(step)
+            self._interruptions[step] = Record(records.INTERRUPTED, new_id(), request=key)
+            self._history.add(self._interruptions[step])
         return Attempt(
             step,
             key,
             self._writer,
             partial(self._in_thread, goes_first=self._history.was_cancelled),
+            number=self._history.keys.earlier_attempts[key] + step.failed_attempts + 1,
+            is_repeat=is_repeat,
+            will_retry=lambda error: self._retry_time_ms(step, error) > 0,
             may_begin=self._may_begin,
             may_skip=may_skip,
-            tenant=self._tenant,
+            tenant=self._history.tenant,
             on_progress=self._note_progress,
         )
 
@@ -342,7 +358,14 @@ class StepExecutor:
             self.reader.pending_call_count -= 1
 
     async def _run_function(self, step: Step) -> None:
-        attempt = self._attempts[step]
+        try:
+            if (interruption := self._interruptions.pop(step, None)) is not None:
+                await self._writer.write_as_no_progress(interruption)
+            await self._run_attempt(step, self._attempts[step])
+        finally:
+            del self._attempts[step]
+
+    async def _run_attempt(self, step: Step, attempt: Attempt) -> None:
         try:
             with self._span(step):
                 value = await self._call_function(attempt)
@@ -359,8 +382,6 @@ class StepExecutor:
                 await self._record_failure(
                     step, unstorable_result_error(unstorable, self._writer.run)
                 )
-        finally:
-            del self._attempts[step]
 
     async def _record_failed_attempt(self, step: Step, error: BaseException) -> None:
         self._interrupted_steps.discard(step)
@@ -414,6 +435,8 @@ class StepExecutor:
         record = self._make_record(records.STEP_STARTED, step)
         if step.call is not None and self._scheduler.is_cancellable(step):
             record.reason = records.CANCELLABLE
+        if step.kind == "workflow":
+            record.child = await self._chosen_run_id(step)
         seconds = step.seconds if step.call is None else step.options.overall_timeout_s
         if seconds is not None:
             record.due_ms = messages.now_ms() + round(seconds * 1000)
@@ -440,8 +463,8 @@ class StepExecutor:
         if step.begun_record is not None:
             is_forced = self._history.forced_cancel is not None
             await self._writer.stop_work(
+                self._history,
                 step.begun_record,
-                self._key(step),
                 is_forced=is_forced,
                 terminate=self._must_terminate(step),
             )
@@ -501,19 +524,30 @@ class StepExecutor:
         key = self._key(step)
         if isinstance(call.func, Workflow):
             reply_to = None if step.kind == "send" else self._writer.run
-            run_id = step.begun_record.child if step.begun_record else step.options.run_id
+            begun = step.begun_record
+            run_id = begun.child if begun else await self._chosen_run_id(step)
             if step.step_id in self._history.reopened_children:
-                await self._reopen_child(call.func.run(run_id or key), key)
+                await self._reopen_child(records.history_queue_name(step.name, run_id or key), key)
             arguments = call.args, call.keywords
             await self._writer.send(
                 call.func.start_message(
-                    key, run_id or key, arguments, reply_to, tenant=self._tenant
+                    key, run_id or key, arguments, reply_to, tenant=self._history.tenant
                 )
             )
         else:
             await self._writer.send_task(self._task_message(step))
 
-    async def _reopen_child(self, child: Run[Any], key: str) -> None:
+    async def _chosen_run_id(self, step: Step) -> str:
+        """Return the option `id` as the broker knows it, or "" if the step has none."""
+        assert step.call is not None
+        if not step.options.run_id or not self._history.tenant:
+            return step.options.run_id
+        workflow = cast("Workflow[..., Any]", step.call.func)
+        address = RunAddress(workflow.app, workflow.name, step.options.run_id, self._history.tenant)
+        await self._writer.run_operation(address.locate)
+        return address.stored_id
+
+    async def _reopen_child(self, child: str, key: str) -> None:
         """Continue a child. If it has expired, fail, because a new one would repeat its steps."""
         id_ = f"{key}/{records.REOPEN}/{self._history.reopen_count}"
         reopen = Record(records.REOPEN, id_, request=records.child_cancel_id(key))
@@ -529,8 +563,10 @@ class StepExecutor:
             "reply_to": self._writer.run,
             "ignore_result": False,
         }
-        if self._tenant:
-            options["headers"] = tenants.to_headers(self._tenant) | (options.get("headers") or {})
+        if self._history.tenant:
+            options["headers"] = tenants.to_headers(self._history.tenant) | (
+                options.get("headers") or {}
+            )
         outgoing = app._sender.message_for(
             Signature(step.name, call.args, call.keywords, options, app=app), ()
         )
@@ -539,6 +575,11 @@ class StepExecutor:
         outgoing.properties.headers[progress.KEY_HEADER] = records.progress_key(
             self._history.start.id
         )
+        key = self._key(step)
+        if count := self._history.keys.earlier_attempts[key]:
+            outgoing.properties.headers[EARLIER_ATTEMPTS_HEADER] = count
+        if (revocation_id := self._history.keys.revocation_id(key)) != key:
+            outgoing.properties.headers[REVOCATION_ID_HEADER] = revocation_id
         if self._is_inherited(step):
             # The previous worker may have sent the task just before it died.
             outgoing.properties.headers[message.RESENT_HEADER] = True
@@ -549,18 +590,19 @@ class StepExecutor:
         run: Run[Any] = cast("Any", step.call.func).__self__
         record = run._make_record(records.SIGNAL, *step.call.args)
         record.id = self._key(step)
-        await self._send_record(run, record)
+        await self._writer.run_operation(run._address.locate)
+        await self._send_record(run._history_queue, record)
 
-    async def _send_record(self, run: Run[Any], record: Record) -> None:
-        await self._writer.run_operation(run._check_exists)
-        await self._writer.send(messages.history_and_wakeup_message(record, run._history_queue))
+    async def _send_record(self, run: str, record: Record) -> None:
+        await self._writer.run_operation(partial(check_receiver, run, record, may_be_sent=True))
+        await self._writer.send(messages.history_and_wakeup_message(record, run))
 
     # Records
 
     def _key(self, step: Step) -> str:
         if step.step_id in self._history.steps:
             return self._history.step_key(step.step_id)
-        return self._history.key_named(step.key_name)
+        return self._history.keys.named(step.key_name)
 
     def _make_record(self, kind: str, step: Step) -> Record:
         record = Record(
@@ -568,9 +610,10 @@ class StepExecutor:
         )
         if step.step_id not in self._history.steps:  # only a step's first record needs these
             record.qualname = step.qualname
-            record.arguments = step.arguments
+            record.arguments, record.non_defaults = step.arguments
             record.key = "" if step.key_name == step.step_id else step.key_name
             record.child = step.options.run_id
+            record.borrowed_keys = step.borrowed_keys
         return record
 
     def _sent_record(self, step: Step) -> Record:

@@ -31,11 +31,10 @@ from leveret.client.type_tags import read_header
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
-from leveret.task_protocol.ids import id_text, new_id, new_untagged_id
+from leveret.task_protocol.ids import id_text, is_generated_id, new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.destinations import current_destination
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
-from leveret.tasks.calls.outbox.starts import PendingStart
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.endpoint.operations import Operation, OperationChannel
@@ -60,6 +59,7 @@ from leveret.tasks.signature import Signature
 from leveret.tasks.task import send_on_commit
 
 from . import messages
+from .address import RunAddress, scoped_id
 from .direct_sends import DirectSends
 from .errors import pause_reason
 from .flow import Flow, WorkflowDefinition
@@ -71,7 +71,7 @@ from .sent_records import SentRecords
 from .signal_sources import MessageToSignal, SignalSource
 from .state_reader import (
     StoredState,
-    check_exists,
+    check_receiver,
     decode_end,
     has_worker,
     read_state,
@@ -113,7 +113,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         keep: float | None = None,
         *,
         timeout: Duration | None = None,
-        pause_on_changed_arguments: bool = False,
+        pause_on_changed_arguments: bool | None = None,
         fair_by: Any = None,
         ordered_by: Any = None,
         ordered_until_end: bool = False,
@@ -171,28 +171,32 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             TypeError: the arguments don't fit the function.
             OperationalError: the broker didn't confirm the start.
         """
-        return self.start(new_untagged_id(), *args, **kwargs)
+        return self._start(self._new_run(), args, kwargs)
 
     def start(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
         """Start the run with this ID, or return it if it exists."""
+        return self._start(self.run(id), args, kwargs)
+
+    def _start(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
         replay = current_destination.get()
         if isinstance(replay, DirectSends):
-            return self._start_once(replay, id, partial(self.start, id, *args, **kwargs))
-        run, batch = self._prepare_start(id, args, kwargs)
-        self.app._sender.send(batch)
+            return self._start_once(replay, run, partial(self._start, run, args, kwargs))
+        self.app._sender.send(self._prepare_start(run, args, kwargs))
         return run
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Start a run from trio or asyncio code, and return it."""
-        return await self.start_async(new_untagged_id(), *args, **kwargs)
+        return await self._start_async(self._new_run(), args, kwargs)
 
     async def start_async(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Start the run with this ID from trio or asyncio code, or return it if it exists."""
+        return await self._start_async(self.run(id), args, kwargs)
+
+    async def _start_async(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
         if current_destination.get().is_replay:  # a workflow's code can't await the broker
-            return self.start(id, *args, **kwargs)
+            return self._start(run, args, kwargs)
         await self.app._results.prepare_reply_to()
-        run, batch = self._prepare_start(id, args, kwargs)
-        await self.app._sender.publish_async(batch)
+        await self.app._sender.publish_async(self._prepare_start(run, args, kwargs))
         return run
 
     def s(self, *args: P.args, **kwargs: P.kwargs) -> Signature:
@@ -202,7 +206,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Start a run after Django's current transaction has committed."""
-        return self.start_on_commit(new_untagged_id(), *args, **kwargs)
+        return self._start_on_commit(self._new_run(), args, kwargs)
 
     @overload
     def start_on_commit(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]: ...
@@ -213,15 +217,18 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
         using: the database of the transaction, unless the workflow itself takes this keyword.
         """
+        return self._start_on_commit(self.run(id), args, kwargs)
+
+    def _start_on_commit(self, run: Run[T], args: Any, kwargs: dict[str, Any]) -> Run[T]:
         replay = current_destination.get()
         if isinstance(replay, DirectSends):
-            return self._start_once(replay, id, partial(self.start_on_commit, id, *args, **kwargs))
-        run = self.run(id)
+            return self._start_once(replay, run, partial(self._start_on_commit, run, args, kwargs))
         start_id = new_id()
         parameters = getfullargspec(unwrap(self.function))
         takes_using = parameters.varkw or "using" in (*parameters.args, *parameters.kwonlyargs)
         using = None if takes_using else kwargs.pop("using", None)
-        call = self.s(*args, **kwargs).set(task_id=start_id, headers={RUN_ID_HEADER: run.id})
+        headers = {RUN_ID_HEADER: run._address.stored_id, **tenants.to_headers(run._address.tenant)}
+        call = self.s(*args, **kwargs).set(task_id=start_id, headers=headers)
         send_on_commit(self.app, call, partial(self.app.call, call), using=using)
         run._result = self.app.AsyncResult(start_id)
         run._may_start_later = True
@@ -229,7 +236,10 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def run(self, id: RunId) -> Run[T]:  # noqa: A002 - as above
         """Return the run with this ID, which may have been started anywhere."""
-        return Run(self, str(id))
+        return Run(self, str(id), _current_tenant())
+
+    def _new_run(self) -> Run[T]:
+        return Run(self, new_untagged_id(), _current_tenant(), is_generated=True)
 
     def signal_from(self, queue: Queue | str) -> Callable[[F], F]:
         """Turn the messages of a queue into signals: `@order.signal_from(queue)`.
@@ -327,50 +337,65 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         self.check(call.args, call.kwargs)
         start_id = options["task_id"]
         headers = options.get("headers") or {}
-        run_id = str(headers.get(RUN_ID_HEADER, start_id))
+        tenant = tenants.for_call(headers)
+        default_id = start_id if is_generated_id(str(start_id)) else scoped_id(tenant, start_id)
+        run_id = str(headers.get(RUN_ID_HEADER, default_id))
         return self.start_message(
             start_id,
             run_id,
             (call.args, call.kwargs),
             options.get("reply_to"),
-            tenant=tenants.for_call(headers),
+            tenant=tenant,
         )
 
-    def _start_once(self, replay: DirectSends, id_: RunId, start: Callable[[], Run[T]]) -> Run[T]:
+    def _start_once(self, replay: DirectSends, run: Run[T], start: Callable[[], Run[T]]) -> Run[T]:
         return replay.send_once(
-            self.name, start, lambda run: run.id, lambda first_id: self.run(first_id or id_)
+            self.name, start, lambda run: run.id, lambda first_id: self.run(first_id or run.id)
         )
 
-    def _prepare_start(self, id_: RunId, args: Any, kwargs: Any) -> tuple[Run[T], OutgoingBatch]:
+    def _prepare_start(self, run: Run[T], args: Any, kwargs: Any) -> OutgoingBatch:
         self.check(args, kwargs)
-        run = self.run(id_)
         start_id = new_id()
         reply_to = self.app.reply_to()
+        address = run._address
         start = self.start_message(
-            start_id, run.id, (args, kwargs), reply_to, tenant=tenants.for_call({})
+            start_id, address.stored_id, (args, kwargs), reply_to, tenant=address.tenant
         )
         run._result = self.app.AsyncResult(start_id)
-        return run, OutgoingBatch([start])
+        return OutgoingBatch([start])
 
 
 class Run(Generic[T]):
     """A run of a workflow.
 
-    Its methods raise `UnknownRun` if there is no such run, and `OperationalError` if the broker
-    doesn't take their message. Those with a `timeout` raise `TimeoutError`.
+    Its methods raise `UnknownRun` if there is no such run, and `OperationalError` if that isn't
+    known yet, or if the broker doesn't take their message. Those with a `timeout` raise
+    `TimeoutError`.
     """
 
     _await_is_optional = True  # so a consumer's handler may return it
 
-    def __init__(self, workflow: Workflow[..., T], id_: str | UUID) -> None:
+    def __init__(
+        self,
+        workflow: Workflow[..., T],
+        id_: str | UUID,
+        tenant: str = "",
+        *,
+        is_generated: bool = False,
+    ) -> None:
         self.id = id_text(id_)
-        self._history_queue = records.checked_history_queue_name(workflow.name, self.id)
+        self._address = RunAddress(
+            workflow.app, workflow.name, self.id, tenant, is_generated=is_generated
+        )
         self._workflow = workflow
         self._app = workflow.app
         self._result: AsyncResult[T] | None = None
         """The result object of the run, if this object started the run."""
         self._may_start_later = False
-        self._start = PendingStart(self._app, self._history_queue)
+
+    @property
+    def _history_queue(self) -> str:
+        return self._address.queue
 
     def __repr__(self) -> str:
         return f"<Run of {self._workflow.name}: {self.id}>"
@@ -411,12 +436,15 @@ class Run(Generic[T]):
         return self._typed(await self._waiter(answer, watch).wait())
 
     def _look_up(self, read: Operation[R], deadline: Deadline, limit_s: float | None = None) -> R:
-        self._start.wait(deadline, limit_s)
+        self._address.wait(deadline, limit_s)
         return self._app._transports.for_thread().run_operation(read)
 
     async def _look_up_async(self, read: Operation[R], limit_s: float | None = None) -> R:
-        await self._start.wait_async(limit_s)
+        await self._address.wait_async(limit_s)
         return await self._app._transports.for_loop().run_operation_async(read)
+
+    async def _read_state(self, channel: OperationChannel) -> StoredState | None:
+        return await read_state(self._history_queue, channel)
 
     async def _read_with_end(self, channel: OperationChannel) -> StoredState | None:
         return await read_state(self._history_queue, channel, with_end=True)
@@ -448,7 +476,7 @@ class Run(Generic[T]):
         """
         self._answer(self.id)._check_results_enabled()
         name = f"run {self.id} of {self._workflow.name}"
-        return Updates(RunStates(self._app, self._history_queue), self._to_update, timeout, name)
+        return Updates(RunStates(self._app, self._address), self._to_update, timeout, name)
 
     def _to_update(self, meta: TaskMeta) -> Update:
         result = self._answer(self.id)
@@ -467,7 +495,11 @@ class Run(Generic[T]):
         return typed
 
     def signal(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
-        """Send a signal. The run may wait for it now or later."""
+        """Send a signal. The run may wait for it now or later.
+
+        Raises:
+            RunEnded: the run has already ended.
+        """
         self._send(self._make_record(records.SIGNAL, name, payload))
 
     async def signal_async(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
@@ -512,8 +544,7 @@ class Run(Generic[T]):
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
         """Return whether the run is RUNNING or PAUSED, or has ended with SUCCESS or FAILURE."""
         deadline = self._start_deadline(timeout)
-        read = partial(read_state, self._history_queue)
-        stored = deadline.run(partial(self._look_up, read, deadline))
+        stored = deadline.run(partial(self._look_up, self._read_state, deadline))
         if stored is None:
             return str(self._request(self._make_record(records.QUERY, "", ()), deadline))
         wait_s = self._take_input_wait_s(stored)
@@ -530,7 +561,7 @@ class Run(Generic[T]):
 
     async def status_async(self) -> str:
         """Return the run's status, such as RUNNING or SUCCESS, from trio or asyncio code."""
-        stored = await self._look_up_async(partial(read_state, self._history_queue))
+        stored = await self._look_up_async(self._read_state)
         if stored is None:
             return str(await self.query_async(""))
         wait_s = self._take_input_wait_s(stored)
@@ -553,6 +584,9 @@ class Run(Generic[T]):
         force: don't wait for the calls that are under way, and end the run after at most five
             seconds of clean-up.
         terminate: interrupt those calls, also in child runs, as `revoke(terminate=True)` does.
+
+        Raises:
+            RunEnded: the run has already ended, and not by a cancel.
         """
         self._send(self._cancel_record(force=force, terminate=terminate))
 
@@ -582,7 +616,7 @@ class Run(Generic[T]):
             name = f"{record.kind} {self._workflow.name} {record.name}"
             replay.send_once(name, partial(self._send, record), lambda _: None, lambda _: None)
             return
-        self._look_up(self._check_exists, deadline)
+        self._look_up(partial(self._check_receiver, record), deadline)
         deadline.check_caller()
         self._app._sender.send(self._batch_for_record(record))
         if record.kind in {records.SIGNAL, records.CANCEL}:
@@ -597,7 +631,7 @@ class Run(Generic[T]):
         if current_destination.get().is_replay:  # a workflow's code can't await the broker
             self._send(record)
             return
-        await self._look_up_async(self._check_exists)
+        await self._look_up_async(partial(self._check_receiver, record))
         await self._app._sender.publish_async(self._batch_for_record(record))
         if record.kind in {records.SIGNAL, records.CANCEL}:
             self._workflow._sent_records.add_input(self._history_queue)
@@ -646,5 +680,10 @@ class Run(Generic[T]):
         await self._send_async(record)
         return await answer
 
-    async def _check_exists(self, channel: OperationChannel) -> None:
-        await check_exists(self._history_queue, channel)
+    async def _check_receiver(self, record: Record, channel: OperationChannel) -> None:
+        await check_receiver(self._history_queue, record, channel)
+
+
+def _current_tenant() -> str:
+    replay = current_destination.get()
+    return replay.tenant if isinstance(replay, DirectSends) else tenants.for_call({})

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 from traceback import format_exception
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
@@ -19,6 +19,7 @@ from leveret.client import (
     Properties,
 )
 from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.names import (
     RESULT_STREAM,
@@ -55,6 +56,7 @@ from .options import WAIT_MAX_S
 if TYPE_CHECKING:
     from leveret.tasks import App
 
+T = TypeVar("T")
 UNSTORABLE_ERRORS: Final = (TypeError, ValueError, RecursionError, MessageTooLarge)
 """The errors that are raised when a value can't be serialized or is too large to store."""
 _REVOCATIONS: Final = Queue(REVOCATION_STREAM, queue_arguments=REVOCATION_STREAM_ARGUMENTS)
@@ -132,6 +134,10 @@ class RunWriter:
         for error in filter(None, errors):
             raise error
 
+    async def write_as_no_progress(self, record: Record) -> None:
+        """Append a record without owner or epoch, which would restart the count of crashes."""
+        await publish_confirmed(self._transport, messages.history_message(record, self.run))
+
     def stamp(self, record: Record) -> Record:
         """Fill in the fields that say when, and by which code, a record was written."""
         if not record.at_ms:
@@ -156,39 +162,41 @@ class RunWriter:
         leftover = Record(records.LEFTOVER, key=revoked_key, request=self.start_id)
         return messages.wakeup_message(leftover, self.run, WAIT_MAX_S * 1000)
 
-    async def run_operation(self, operation: Operation[None]) -> None:
+    async def run_operation(self, operation: Operation[T]) -> T:
         """Run a multi-step operation on the broker."""
-        await self._transport.run_operation(operation)
+        return await self._transport.run_operation(operation)
 
     async def stop_work(
-        self, step: Record, key: str, *, is_forced: bool = False, terminate: bool = False
+        self, history: History, step: Record, *, is_forced: bool = False, terminate: bool = False
     ) -> None:
         """Revoke the task, or cancel the child workflow, of the step that has this first record."""
+        key = history.keys.named(step.key or step.place)
         if step.step == "task":
-            signal = "SIGTERM" if terminate else ""
-            # It is stored below, or else by the run's next owner.
-            headers: Table = {FILTER_VALUE_HEADER: STORED}
-            if terminate:
-                headers[SIGNAL_HEADER] = signal
-            properties = Properties(headers=headers)
-            outgoing = [
-                OutgoingMessage("", REVOCATION_STREAM, properties, key.encode(), _REVOCATIONS)
-            ]
-            if self.app.reply_to() == RESULT_STREAM:  # so that a running task can find out
-                serializer = self.app.conf.result_serializer
-                outgoing.append(
-                    state_message(TaskMeta(key, ABORTED), RESULT_STREAM, key, serializer)
-                )
-            await self.send(*outgoing, self.leftover_message(key))
-            if terminate:
-                await self._terminate_task(key)
-            # Only now, because the broker has refused the announcement of a former owner.
-            await self._store_revocation(key, signal)
+            if (revocation_id := history.keys.revocation_id(key)) != key:
+                await self._revoke(revocation_id, terminate=False)
+            await self._revoke(key, terminate=terminate)
         elif step.step == "workflow":
             cancel = records.cancel_record(is_forced=is_forced, terminates=terminate)
             cancel.id = records.child_cancel_id(key, cancel.name + cancel.reason)
             child = records.history_queue_name(step.name, step.child or key)
             await self.send(messages.history_and_wakeup_message(cancel, child))
+
+    async def _revoke(self, key: str, *, terminate: bool) -> None:
+        signal = "SIGTERM" if terminate else ""
+        # It is stored below, or else by the run's next owner.
+        headers: Table = {FILTER_VALUE_HEADER: STORED}
+        if terminate:
+            headers[SIGNAL_HEADER] = signal
+        properties = Properties(headers=headers)
+        outgoing = [OutgoingMessage("", REVOCATION_STREAM, properties, key.encode(), _REVOCATIONS)]
+        if self.app.reply_to() == RESULT_STREAM:  # so that a running task can find out
+            serializer = self.app.conf.result_serializer
+            outgoing.append(state_message(TaskMeta(key, ABORTED), RESULT_STREAM, key, serializer))
+        await self.send(*outgoing, self.leftover_message(key))
+        if terminate:
+            await self._terminate_task(key)
+        # Only now, because the broker has refused the announcement of a former owner.
+        await self._store_revocation(key, signal)
 
     async def _store_revocation(self, key: str, signal: str) -> None:
         """Store a revocation, in one request with all that have added up during the last one."""

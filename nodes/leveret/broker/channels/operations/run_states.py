@@ -25,7 +25,13 @@ async def handle_request(channel: ChannelState, request: GetRunState) -> Callabl
     """Ask the leader of the run's history, and wait through an election."""
     services = channel.services
     name = request.queue
-    await check_permission(channel, "queue", name, "read")
+    try:
+        await check_permission(channel, "queue", name, "read")
+    except errors.AmqpError:
+        if request.end_bytes:
+            raise
+        # A user who may signal a run must learn that it has ended.
+        await check_permission(channel, "queue", name, "write")
     if services.read_run_state is None:
         raise errors.precondition_failed("this node reports no states of runs")
     await require_task()

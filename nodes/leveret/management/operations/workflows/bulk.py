@@ -39,24 +39,16 @@ from leveret.node.configuration.units import SECONDS
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.histories.timeline import failure_reason
 
-from .control import cancel_run, resume_run, send_to_run
+from .control import ACCEPT_HELP, cancel_run, resume_run, send_to_run
 from .history import load_history
+from .retry_plan import NEW_KEYS_HELP, RetryPlan, RetrySkipped, require_kept_keys
 from .runs import history_queues, listed_run_state
-from .step_failure import find_interruption, find_step_failure, plan_retries
+from .step_failure import find_step_failure
 
 SUBJECT: Final = "Workflows"
 ENDPOINT: Final = "/api/workflow-batches/{vhost}"
-HAS_CLEANED_UP: Final = (
-    "Runs that did further steps after their failure were skipped, because those may have undone "
-    "earlier steps, as a refund does. If that is no concern, include them with --after-clean-up."
-)
-LACKS_CHILD: Final = (
-    "Runs were skipped because their failed child run has expired, or you may not change it. "
-    "`retry_run` starts a new child."
-)
 
 
 @operation(access=VhostAccess(), http=f"GET {ENDPOINT}")
@@ -72,6 +64,8 @@ async def run_batch(
     older_than: Annotated[str, Option("For example 10min.", metavar="AGE")] = "",
     failed_in_step: bool = False,
     after_clean_up: bool = False,
+    new_keys: bool = False,
+    accept_changed_arguments: bool = False,
     terminate: bool = False,
     action: Literal["count", "retry", "resume", "cancel", "discard"] = "count",
     cursor: str = "",
@@ -80,6 +74,8 @@ async def run_batch(
     """Count a [batch](../guides/failed-tasks.md#over-http) of the runs that you may change."""
     if action == "discard" and state != "failure":
         raise OperationError("refused", "only failed runs can be discarded; cancel the others")
+    if action == "retry" and not new_keys:
+        require_kept_keys(context)
     failed_in_step |= action == "retry"
     wanted = _RunFilter(
         error.strip().lower(),
@@ -103,11 +99,20 @@ async def run_batch(
         result.matched += 1
         if action == "retry":
             assert history is not None
-            if reason := await _retry(context, queue, history, after_clean_up=after_clean_up):
+            plan = RetryPlan(context, "continue" if after_clean_up else "skip", new_keys=new_keys)
+            if reason := await _retry(context, queue, history, plan):
                 result.skipped = reason
                 return
         elif action == "resume":
-            reply, _ = await repeat_through_failover(partial(resume_run, context, vhost, name, run))
+            resume = partial(
+                resume_run,
+                context,
+                vhost,
+                name,
+                run,
+                accept_changed_arguments=accept_changed_arguments,
+            )
+            reply, _ = await repeat_through_failover(resume)
             result.warning = result.warning or reply.warning
         elif action == "cancel":
             cancel = partial(cancel_run, context, vhost, name, run, terminate=terminate)
@@ -206,40 +211,15 @@ async def _discard(context: NodeContext, queue: Queue) -> None:
     await repeat_through_failover(partial(change_catalog, context, delete))
 
 
-async def _retry(
-    context: NodeContext, queue: Queue, history: History, *, after_clean_up: bool
-) -> str:
+async def _retry(context: NodeContext, queue: Queue, history: History, plan: RetryPlan) -> str:
     """Repeat a run's failed steps, also within its children. Return why not, or else ""."""
-    planned: list[tuple[Queue, list[Record]]] = []
-    runs = [(queue, history, "")]
-    seen = {queue.uid}
-    while runs:
-        queue, history, cancel_id = runs.pop()
-        interruption = find_interruption(history, cancel_id)
-        if (failure := interruption or find_step_failure(history)) is None:
-            continue  # a child that needs only to be resumed, which its parent does
-        if failure.has_cleaned_up and not after_clean_up:
-            return HAS_CLEANED_UP
-        sent = []
-        if interruption:
-            sent.append(Record(records.REOPEN, request=cancel_id))
-            history.add(sent[0])
-        elif not failure.has_cleaned_up:  # a new child would repeat the completed steps
-            sent.append(Record(records.REOPEN, epoch=history.epoch))
-            history.add(sent[0])
-        if failure.has_cleaned_up or not interruption:  # otherwise, the parent's resume is enough
-            planned.append((queue, sent + await plan_retries(history, failure.steps)))
-        for step in failure.steps:
-            if step.step in history.reopened_children:
-                name = records.history_queue_name(step.name, step.child)
-                child = context.catalog.model.queue(queue.vhost, name)
-                if child is None or not await may_use_queue(context, queue.vhost, name, "write"):
-                    return LACKS_CHILD
-                if child.uid not in seen:
-                    seen.add(child.uid)
-                    cancel_id = records.child_cancel_id(history.step_key(step.step))
-                    runs.append((child, await _load(context, child), cancel_id))
-    for run, sent in reversed(planned):  # a parent must not get its child's old error again
+    failure = find_step_failure(history)
+    assert failure is not None, "the filter has chosen it"
+    try:
+        await plan.add_failure(queue, history, failure)
+    except RetrySkipped as skipped:
+        return skipped.text
+    for run, sent in plan.runs:
         await repeat_through_failover(partial(send_to_run, context, run, *sent))
     return ""
 
@@ -260,15 +240,15 @@ def _state_option(*states: str) -> click.Option:
     click.Option(
         ["--after-clean-up"],
         is_flag=True,
-        help="Also retry runs that did further steps after the failure, such as a refund. "
-        "Their failed children start from the beginning.",
+        help="Also retry runs that did further steps after the failure, such as a refund.",
     ),
+    click.Option(["--new-keys"], is_flag=True, help=NEW_KEYS_HELP),
     *BULK_OPTIONS,
 )
 def retry_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # noqa: ANN401
     """Retry all runs that failed in a step, for example after an outage.
 
-    The failed steps run again, with new idempotency keys. The steps before them don't.
+    The failed steps run again, with the same idempotency keys. The steps before them don't.
 
     Examples:
       leveret ctl retry_runs
@@ -283,7 +263,11 @@ def retry_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # noq
     confirm_and_apply(target, selection, "retry", rate, "runs", "retried")
 
 
-@run_batch.command(_state_option("failure", "paused"), *BULK_OPTIONS)
+@run_batch.command(
+    _state_option("failure", "paused"),
+    click.Option(["--accept-changed-arguments"], is_flag=True, help=ACCEPT_HELP),
+    *BULK_OPTIONS,
+)
 def resume_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # noqa: ANN401 - click's
     """Continue all failed or all paused runs, without repeating a completed step.
 

@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from leveret.catalog.model import Queue
+from leveret.extensions.run_states import GetRunState
 from leveret.management.operations.access_rules import WorkflowRunAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import (
@@ -27,13 +28,14 @@ from leveret.management.operations.operation import (
 from leveret.management.operations.table import OperationError
 from leveret.management.task_services.workflows.step_revocation import revoke_steps
 from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
-from leveret.task_protocol.histories.timeline import failure_reason
+from leveret.task_protocol.histories.timeline import Event, failure_reason, timeline
 
 from .history import PREVIEW_BYTES, find_run, load_history, read_history_messages
 from .publishing import publish_records
-from .runs import listed_run_state
-from .step_failure import find_step_failure, plan_retries
+from .retry_plan import NEW_KEYS_HELP, RetryPlan, RetrySkipped, require_kept_keys
+from .step_failure import find_step_failure
 
 SUBJECT: Final = "Workflows"
 RUN_ENDPOINT: Final = "POST /api/workflow-runs/{vhost}/{workflow}/{run}"
@@ -41,6 +43,7 @@ WRITE_ACCESS: Final = WorkflowRunAccess(run="write")
 NAME_LENGTH_MAX: Final = 255
 REPLY_TIMEOUT_S: Final = 8.0
 POLL_INTERVAL_S: Final = 0.05
+ACCEPT_HELP: Final = "Keep the results of steps that the code now calls with other arguments."
 FAILS_AGAIN: Final = (
     "A run that failed in a step will fail again, unless corrected code avoids the error. To "
     "execute the step again, retry the run on the page, or with `retry_run` or `retry_runs`."
@@ -183,11 +186,13 @@ async def retry_run(
     workflow: str,
     run: str,
     step: Annotated[str | None, OptionalArgument()] = None,
+    *,
+    new_keys: Annotated[bool, Option(NEW_KEYS_HELP)] = False,
 ) -> RetryResult:
     """Retry a failed or paused run, starting at the step that you choose.
 
     The default is the last step that failed, with the parallel steps that ended with it. The run
-    does these and all later ones again, with new idempotency keys.
+    does these and all later ones again. Only those that had succeeded get new idempotency keys.
 
     Examples:
       leveret ctl retry_run shop.order order-7
@@ -200,13 +205,30 @@ async def retry_run(
             "refused",
             f'the workflow run "{run}" cannot be retried, because it is neither failed nor paused',
         )
-    if not (step or "").strip() and (failure := find_step_failure(history)):
-        await send_to_run(context, queue, *await plan_retries(history, failure.steps))
-        return RetryResult(workflow, run, failure.cause.step)
-    failed = [
-        step_id for step_id, one in history.results.items() if one.kind == records.STEP_FAILED
-    ]
-    step_id = (step or "").strip() or (failed[-1] if failed else "")
+    if not new_keys:
+        require_kept_keys(context)
+    step_id, steps = _choose_steps(history, run, (step or "").strip())
+    plan = RetryPlan(context, "repeat children", new_keys=new_keys)
+    try:
+        await plan.add_steps(queue, history, steps)
+    except RetrySkipped:
+        raise OperationError(
+            "refused",
+            f'the workflow run "{run}" cannot be retried, because a failed child run has expired, '
+            "or you may not change it",
+            remedy="to start a new child, add --new-keys",
+        ) from None
+    for planned, sent in plan.runs:
+        await send_to_run(context, planned, *sent)
+    return RetryResult(workflow, run, step_id)
+
+
+def _choose_steps(history: History, run: str, step_id: str) -> tuple[str, list[Event]]:
+    """Return the step from which a retry continues, and the steps that it repeats."""
+    if not step_id and (failure := find_step_failure(history)):
+        return failure.cause.step, failure.steps
+    failed = [at for at, one in history.results.items() if one.kind == records.STEP_FAILED]
+    step_id = step_id or (failed[-1] if failed else "")
     if step_id not in history.steps:
         problem = (
             f'it has no step "{step_id}"'
@@ -219,23 +241,30 @@ async def retry_run(
             f'the workflow run "{run}" cannot be retried, because {problem}',
             remedy=remedy,
         )
-    await send_to_run(context, queue, Record(records.RETRY, place=step_id, epoch=history.epoch))
-    return RetryResult(workflow, run, step_id)
+    return step_id, [event for event in timeline(history) if event.step == step_id]
 
 
 @operation(access=WRITE_ACCESS, http=f"{RUN_ENDPOINT}/resume")
 async def resume_run(
-    context: NodeContext, vhost: VhostArgument, workflow: str, run: str
+    context: NodeContext,
+    vhost: VhostArgument,
+    workflow: str,
+    run: str,
+    *,
+    accept_changed_arguments: Annotated[bool, Option(ACCEPT_HELP)] = False,
 ) -> ResumeResult:
     """Continue a paused or failed run on the current code, without repeating a completed step."""
     queue = await find_run(context, vhost, workflow, run)
     history = await load_history(context, queue)
     if history.state == records.FAILURE:
-        await send_to_run(context, queue, Record(records.REOPEN, epoch=history.epoch))
+        sent = [Record(records.REOPEN, epoch=history.epoch)]
     elif history.end_record is None:
-        await send_to_run(context, queue, Record(records.RESUME))
+        sent = [Record(records.RESUME)]
     else:
         raise OperationError("refused", f'the workflow run "{run}" has already ended')
+    if accept_changed_arguments:
+        sent.insert(0, Record(records.ACCEPT_ARGUMENTS, epoch=history.epoch))
+    await send_to_run(context, queue, *sent)
     failure = find_step_failure(history)
     keeps_error = failure and history.results[failure.cause.step].reason != records.NOT_CALLED
     return ResumeResult(workflow, run, FAILS_AGAIN if keeps_error else "")
@@ -277,9 +306,12 @@ async def discard_signal(
 
 async def _find_open_run(context: NodeContext, vhost: str, workflow: str, run: str) -> Queue:
     queue = await find_run(context, vhost, workflow, run)
-    # A failed run may have been retried since, which only its history shows.
-    is_listed = listed_run_state(context.catalog.model, queue) in records.ENDED_STATES
-    if is_listed and (await load_history(context, queue)).end_record is not None:
+    assert context.services.read_run_state is not None
+    # Not its listing, which lags behind the history.
+    known = await context.services.read_run_state(queue, GetRunState(queue.name))
+    if known is None:
+        raise OperationError("unavailable", "the run's history has no leader now; try again")
+    if known.state in records.ENDED_STATES:
         raise OperationError("refused", f'the workflow run "{run}" has already ended')
     return queue
 

@@ -1,17 +1,12 @@
-"""Finds the steps in which a run has failed, and the records that make it repeat them."""
+"""Finds the steps in which a run has failed."""
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from leveret.actors import paced
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.histories.timeline import Event, timeline
-
-RETRIED_STEPS_MAX: Final = 250
-"""How many parallel steps one retry repeats. Each costs every reader a pass over the history."""
 
 
 class StepFailure(NamedTuple):
@@ -42,7 +37,8 @@ def find_step_failure(history: History) -> StepFailure | None:
         return None
     cause = by_id[last.place]
     began_after = history.steps[last.place].after
-    if any(one.kind == records.CANCEL and one.position > began_after for one in history.events):
+    cancels = {one for one in history.events if one.kind == records.CANCEL}
+    if any(one.position > began_after for one in cancels if one is not history.late_parent_cancel):
         return None  # a retry would take the cancel back
     starts = [one.after for step_id, one in history.steps.items() if step_id not in cancelled]
     has_cleaned_up = max(starts) >= last.position
@@ -73,17 +69,3 @@ def find_interruption(history: History, cancel_id: str) -> StepFailure | None:
     affected = stopped | failed | later
     steps = [event for event in timeline(history) if event.step in affected]
     return StepFailure(steps[0], steps, has_cleaned_up=bool(later - stopped)) if steps else None
-
-
-async def plan_retries(history: History, steps: list[Event]) -> list[Record]:
-    """Return the records that repeat these steps, and apply them to `history`.
-
-    Each is valid only after the one before, so a repeated request changes nothing.
-    """
-    planned: list[Record] = []
-    async for event in paced(steps):
-        is_over = event.step in history.steps and event.step not in history.reopened_children
-        if (is_over or event.step in history.results) and len(planned) < RETRIED_STEPS_MAX:
-            planned.append(Record(records.RETRY, place=event.step, epoch=history.epoch))
-            history.add(planned[-1])
-    return planned

@@ -54,6 +54,7 @@ class _Step(NamedTuple):
     """False if its task may be running although nodes can't see it, and the run needs the result.
     A task that is acknowledged early has no message, and its worker may be out of reach."""
     is_terminated: bool
+    revocation_id: str
 
 
 async def serve_revoked_steps(context: NodeContext) -> None:
@@ -101,7 +102,8 @@ async def _end_steps(context: NodeContext, vhost: str, runs: Collection[str]) ->
                 if history.was_cancelled:
                     cancelled.append(name)
     await _hurry(context, vhost, cancelled)
-    revoked = await find_revoked(context, vhost, steps)
+    keys = {step.revocation_id: key for key, step in steps.items()}
+    revoked = [keys[id_] for id_ in await find_revoked(context, vhost, keys)]
     remaining = iter(revoked)
     while part := {key: steps[key] for key in islice(remaining, KEYS_MAX)}:
         by_run = defaultdict[Queue, list[Record]](list)
@@ -133,7 +135,8 @@ def _open_task_steps(run: Queue, history: History) -> Iterator[tuple[str, _Step]
         if step.step == "task" and is_open:
             is_terminated = history.terminating_cancel is not None
             may_end = reason == records.ACKS_LATE or is_terminated
-            yield history.step_key(step_id), _Step(run, may_end, is_terminated)
+            key = history.step_key(step_id)
+            yield key, _Step(run, may_end, is_terminated, history.keys.revocation_id(key))
 
 
 async def _hurry(context: NodeContext, vhost: str, runs: list[str]) -> None:

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from leveret.actors import paced
 from leveret.amqp.delivery import Record as Message
@@ -23,7 +24,7 @@ from leveret.management.operations.context import KnownRunState, NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader
 from leveret.management.operations.table import OperationError
-from leveret.management.operations.workflows.history import read_local_record
+from leveret.management.operations.workflows.history import load_history, read_local_record
 from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History, end_state
@@ -34,6 +35,7 @@ TAIL_RECORDS: Final = 8
 END_PARTS_MAX: Final = 64
 """Each part costs a read of the whole record, so a result that needs more is left to a worker."""
 KNOWN_RUNS_MAX: Final = 10_000
+_INPUT_KINDS: Final = frozenset({records.SIGNAL, records.CANCEL})
 _CONTINUING_KINDS: Final = frozenset({records.RESUMED, records.RETRY, records.REOPEN})
 
 
@@ -51,13 +53,17 @@ class RunStateReader:
         limit = self._limits.setdefault(queue.shard, trio.Semaphore(CONCURRENT_REQUESTS_MAX // 16))
         with suppress(OperationError):
             async with limit:
-                return await call_queue_leader(
+                state = await call_queue_leader(
                     self._context,
                     queue,
                     local_run_state,
                     end_offset=request.end_offset,
                     end_bytes=request.end_bytes,
                 )
+                if request.record_id and state.state in records.ENDED_STATES:
+                    history = await load_history(self._context, queue)
+                    return replace(state, has_record=history.has_record(request.record_id))
+                return state
         return None
 
 
@@ -71,11 +77,16 @@ async def local_run_state(
     if queue is None or not logs.is_leader_of(queue):
         raise OperationError("unavailable", "this node does not lead the run's history")
     if (stored := logs.state(queue)) is None:
-        return RunState(records.STATE_RUNNING)
+        return RunState(records.STATE_RUNNING, tenant="")
     known = await _find_state(context, queue, stored)
     if not (end_bytes and known.end_sequence):
         return RunState(
-            known.state, known.start_id, input_id=known.input_id, input_at_ms=known.input_at_ms
+            known.state,
+            known.start_id,
+            input_id=known.input_id,
+            input_at_ms=known.input_at_ms,
+            tenant=known.tenant,
+            is_id_free=known.is_id_free,
         )
     sequence, location = next(stored.live_from(known.end_sequence), (0, None))
     if location is None or sequence != known.end_sequence or logs.state(queue) is not stored:
@@ -98,13 +109,17 @@ async def _find_state(context: NodeContext, queue: Queue, stored: QueueState) ->
             read_local_record(context, queue, at)
             for _, at in islice(stored.live_from(1), TAIL_RECORDS)
         )
-        start_id = next((record.id for record in head if record.kind == records.START), "")
-        state, end_sequence, inputs = _read_tail(context, queue, stored)
+        start = next((one for one in head if one.kind == records.START), records.Record(""))
+        state, end_sequence, later = _read_tail(context, queue, stored)
+        inputs = [] if end_sequence else [one for one in later if one.kind in _INPUT_KINDS]
+        is_id_free = bool(end_sequence) and any(one.kind == records.ID_FREED for one in later)
         latest_input = (inputs[0].id, inputs[0].at_ms) if inputs else ("", 0)
         has_just_ended = end_sequence and listed == records.STATE_RUNNING
         if state != listed and not has_just_ended:
-            state, end_sequence = await _read_all(context, queue, stored)
-        known = KnownRunState(version, state, start_id, end_sequence, *latest_input)
+            state, end_sequence, is_id_free = await _read_all(context, queue, stored)
+        known = KnownRunState(
+            version, state, start.id, end_sequence, *latest_input, start.tenant, is_id_free
+        )
     cache[queue.uid] = known
     if len(cache) > KNOWN_RUNS_MAX:
         cache.popitem(last=False)
@@ -116,24 +131,25 @@ def _read_tail(
 ) -> tuple[str, int, list[records.Record]]:
     """Return the state that the last records suggest, and the number of the run's end, or 0.
 
-    Also return the signals and cancels that came in that state, newest first.
+    Also return the records that came in that state, newest first.
     """
-    inputs: list[records.Record] = []
+    later: list[records.Record] = []
     first = stored.nth_live(max(stored.live_count - TAIL_RECORDS, 0))
     for sequence, location in reversed(list(stored.live_from(first))):
         record = read_local_record(context, queue, location)
         if record.kind == records.ENDED:
-            return end_state(record), sequence, []
+            return end_state(record), sequence, later
         if record.kind == records.PAUSED:
-            return records.STATE_PAUSED, 0, inputs
+            return records.STATE_PAUSED, 0, later
         if record.kind in _CONTINUING_KINDS:
             break
-        if record.kind in {records.SIGNAL, records.CANCEL}:
-            inputs.append(record)
-    return records.STATE_RUNNING, 0, inputs
+        later.append(record)
+    return records.STATE_RUNNING, 0, later
 
 
-async def _read_all(context: NodeContext, queue: Queue, stored: QueueState) -> tuple[str, int]:
+async def _read_all(
+    context: NodeContext, queue: Queue, stored: QueueState
+) -> tuple[str, int, bool]:
     history = History()
     sequence = end_sequence = 0
     async for _ in paced(range(stored.live_count)):  # the queue may change between two records
@@ -146,4 +162,4 @@ async def _read_all(context: NodeContext, queue: Queue, stored: QueueState) -> t
         history.add(record)
         if record is history.end_record:
             end_sequence = sequence
-    return history.state, (end_sequence if history.end_record else 0)
+    return history.state, (end_sequence if history.end_record else 0), history.is_id_free

@@ -59,7 +59,7 @@ async def _revoke_with_children(context: NodeContext, root: Queue, is_done: trio
     async def collect_steps(run: Queue, history: History, ids: list[str]) -> None:
         async for step, key in paced(_cancelled_steps(history)):
             if step.step == "task":
-                ids.append(key)
+                ids += dict.fromkeys([history.keys.revocation_id(key), key])
                 continue
             name = records.history_queue_name(step.name, step.child or key)
             child = context.catalog.model.queue(run.vhost, name)

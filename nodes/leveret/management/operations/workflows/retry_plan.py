@@ -1,0 +1,160 @@
+"""Plans the records that make a run and its children repeat their failed steps."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, Literal
+
+from leveret.actors import paced
+from leveret.catalog.model import Queue
+from leveret.management.operations.access_rules import may_use_queue
+from leveret.management.operations.bulk import repeat_through_failover
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.table import OperationError
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.timeline import Event, timeline
+from leveret.transport import Format
+
+from .history import load_history
+from .step_failure import StepFailure, find_interruption, find_step_failure
+
+RETRIED_STEPS_MAX: Final = 250
+"""How many parallel steps one retry repeats. Each costs every reader a pass over the history."""
+NEW_KEYS_HELP: Final = "Give the failed steps new idempotency keys, too."
+HAS_CLEANED_UP: Final = (
+    "Runs that did further steps after their failure were skipped, because those may have undone "
+    "earlier steps, as a refund does. If that is no concern, include them with --after-clean-up."
+)
+LACKS_CHILD: Final = (
+    "Runs were skipped because their failed child run has expired, or you may not change it. "
+    "`retry_run` starts a child that has expired again."
+)
+AfterCleanUp = Literal["skip", "continue", "repeat children"]
+"""What to do with a run that did further steps after its failure."""
+
+
+class RetrySkipped(OperationError):
+    """A run can't be retried in the way that the operator has chosen."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__("refused", reason)
+
+
+def require_kept_keys(context: NodeContext) -> None:
+    """Raise OperationError unless all nodes know that a failed step keeps its key."""
+    if not context.services.supports_format(Format.KEPT_STEP_KEYS):
+        raise OperationError(
+            "refused",
+            f"a failed step can keep its idempotency key only from format {Format.KEPT_STEP_KEYS} "
+            "on. Finish the cluster's upgrade, or add --new-keys, which may repeat its effect",
+        )
+
+
+class RetryPlan:
+    """The records for each run. Children come first, or a parent could get an old error again.
+
+    The records are also applied to the histories. Each is valid only after the one before, so a
+    repeated request changes nothing. The methods raise `RetrySkipped`.
+    """
+
+    def __init__(
+        self, context: NodeContext, after_clean_up: AfterCleanUp, *, new_keys: bool
+    ) -> None:
+        self.runs: list[tuple[Queue, list[Record]]] = []
+        self._context = context
+        self._after_clean_up = after_clean_up
+        self._has_new_keys = new_keys
+        self._seen_uids: set[int] = set()
+
+    async def add_steps(self, queue: Queue, history: History, steps: list[Event]) -> None:
+        """Repeat these steps, and all that began after them."""
+        failure = find_step_failure(history)
+        sent = self._begin(queue, history)
+        is_undone = failure is not None and failure.has_cleaned_up
+        sent += await self._retries(queue, history, steps, may_be_undone=is_undone)
+        self.runs.append((queue, sent))
+
+    async def add_failure(
+        self, queue: Queue, history: History, failure: StepFailure, cancel_id: str | None = None
+    ) -> None:
+        """Repeat the steps of a failure. cancel_id: the parent's cancel that has caused it."""
+        if failure.has_cleaned_up and self._after_clean_up == "skip":
+            raise RetrySkipped(HAS_CLEANED_UP)
+        sent = self._begin(queue, history)
+        if cancel_id or not failure.has_cleaned_up:
+            sent.append(_reopen(history, cancel_id))
+        if failure.has_cleaned_up or not cancel_id:
+            sent += await self._retries(queue, history, failure.steps, may_be_undone=False)
+        for step in failure.steps:
+            if step.step in history.reopened_children:
+                if (child := await self._find_child(queue, step)) is None:
+                    raise RetrySkipped(LACKS_CHILD)
+                await self._add_child(child, step, may_be_undone=False)
+        self.runs.append((queue, sent))
+
+    def _begin(self, queue: Queue, history: History) -> list[Record]:
+        self._seen_uids.add(queue.uid)
+        if self._has_new_keys:
+            return []
+        version = Record(records.VERSION, name=records.KEPT_KEYS_VERSION, epoch=history.epoch)
+        history.add(version)
+        return [version]
+
+    async def _retries(
+        self, queue: Queue, history: History, steps: list[Event], *, may_be_undone: bool
+    ) -> list[Record]:
+        planned: list[Record] = []
+        async for step in paced(steps):
+            is_over = step.step in history.steps and step.step not in history.reopened_children
+            if (is_over or step.step in history.results) and len(planned) < RETRIED_STEPS_MAX:
+                retry = Record(records.RETRY, place=step.step, epoch=history.epoch)
+                if self._has_new_keys:
+                    retry.reason = records.NEW_KEYS
+                elif step.kind == "workflow" and step.state != "done":
+                    # If it has expired, a child with the same key gives its steps the same keys.
+                    child = await self._find_child(queue, step)
+                    if not child or await self._add_child(child, step, may_be_undone=may_be_undone):
+                        retry.reason = records.SAME_CHILD
+                planned.append(retry)
+                history.add(retry)
+        return planned
+
+    async def _find_child(self, parent: Queue, step: Event) -> Queue | None:
+        name = records.history_queue_name(step.name, step.child)
+        if not await may_use_queue(self._context, parent.vhost, name, "write"):
+            raise RetrySkipped(LACKS_CHILD)
+        return self._context.catalog.model.queue(parent.vhost, name)
+
+    async def _add_child(self, queue: Queue, step: Event, *, may_be_undone: bool) -> bool:
+        """Continue the child of a step. Return False if only a new child can succeed."""
+        if queue.uid in self._seen_uids:
+            return True
+        history, _ = await repeat_through_failover(partial(load_history, self._context, queue))
+        cancel_id = records.child_cancel_id(step.key)
+        cancel_ids = {event.id for event in history.events if event.kind == records.CANCEL}
+        is_interrupted = history.state == records.CANCELLED and cancel_ids == {cancel_id}
+        if history.state != records.FAILURE and not is_interrupted:
+            return history.state == records.SUCCESS
+        failure = find_interruption(history, cancel_id) or find_step_failure(history)
+        undone_cancel_id = cancel_id if is_interrupted else None
+        may_be_undone |= failure is not None and failure.has_cleaned_up
+        if may_be_undone and self._after_clean_up == "repeat children":
+            steps = [event for event in timeline(history) if event.step]
+            sent = [*self._begin(queue, history), _reopen(history, undone_cancel_id)]
+            history.reopened_children.clear()  # so that these steps are repeated, too
+            sent += await self._retries(queue, history, steps, may_be_undone=True)
+            self.runs.append((queue, sent))
+        elif failure is not None:
+            await self.add_failure(queue, history, failure, undone_cancel_id)
+        else:  # its own code has failed
+            sent = [*self._begin(queue, history), _reopen(history, undone_cancel_id)]
+            self.runs.append((queue, sent))
+        return True
+
+
+def _reopen(history: History, cancel_id: str | None) -> Record:
+    reopen = Record(records.REOPEN, request=cancel_id, epoch="" if cancel_id else history.epoch)
+    history.add(reopen)
+    return reopen

@@ -1,0 +1,50 @@
+"""The idempotency keys of a run's steps, which an operator's retry keeps or renews."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+
+from . import records
+
+
+class StepKeys:
+    """Derives each key from the run's start, an epoch and a name, which is usually a step's ID."""
+
+    def __init__(self, start_id: str, epoch: str) -> None:
+        self.are_kept = False
+        """Whether a retry keeps the keys of the steps that haven't succeeded."""
+        self.earlier_attempts: Counter[str] = Counter()
+        """By key, the attempts that were interrupted, or that a retry has made the run forget."""
+        self._default_epoch = epoch
+        self._start_id = start_id
+        self._epochs: dict[str, str] = {}
+        self._suffixes: dict[str, str] = {}
+        self._revocation_counts: Counter[str] = Counter()
+
+    def named(self, name: str) -> str:
+        """Return the key that has this name."""
+        epoch = self._epochs.get(name, self._default_epoch)
+        return records.idempotency_key(self._start_id, epoch, name + self._suffixes.get(name, ""))
+
+    def renew(self, name: str, epoch: str) -> None:
+        """Replace one key."""
+        self._epochs[name] = epoch
+
+    def renew_all(self, epoch: str, *, kept_names: Collection[str]) -> None:
+        """Derive all other keys from this epoch."""
+        self._epochs = {name: self._epochs.get(name, self._default_epoch) for name in kept_names}
+        self._default_epoch = epoch
+
+    def add_suffix(self, name: str, suffix: str) -> None:
+        """Replace one key within its epoch."""
+        self._suffixes[name] = suffix
+
+    def lift_revocation(self, key: str) -> None:
+        """Let a task that may have been revoked be sent again with the same ID."""
+        self._revocation_counts[key] += 1
+
+    def revocation_id(self, key: str) -> str:
+        """Return the ID whose revocation stops the task with this key. An ID stays revoked."""
+        count = self._revocation_counts[key]
+        return records.idempotency_key(key, str(count), "revocation") if count else key

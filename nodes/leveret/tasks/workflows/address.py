@@ -1,0 +1,91 @@
+"""Finds the queue of a run, because each tenant has its own run IDs.
+
+If a tenant chooses an ID, the queue's name has the tenant, too. A generated ID needs no such scope,
+and a stored run may lack it. Those runs belong to the tenant that their start names.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from leveret.extensions.run_states import RunState
+from leveret.task_protocol.histories import records
+from leveret.tasks.calls.outbox.starts import PendingStart
+from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
+from leveret.tasks.endpoint.operations import OperationChannel
+
+from .state_reader import find_state
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
+
+
+def scoped_id(tenant: str, run_id: str) -> str:
+    """Return the ID under which the broker knows a run whose ID this tenant has chosen."""
+    return f"tenant={tenant}:{run_id}" if tenant else run_id
+
+
+def unscoped_id(tenant: str, run_id: str) -> str:
+    """Return the ID under which a tenant knows its run."""
+    return run_id.removeprefix(scoped_id(tenant, ""))
+
+
+class RunAddress:
+    """The history queue of a tenant's run. `queue` is right once the run has been located."""
+
+    def __init__(
+        self, app: App, workflow: str, run_id: str, tenant: str, *, is_generated: bool = False
+    ) -> None:
+        self.tenant = tenant
+        self._app = app
+        self._unscoped = records.checked_history_queue_name(workflow, run_id)
+        self._is_located = is_generated or not tenant
+        self.queue = self._unscoped
+        if not self._is_located:
+            self.queue = records.checked_history_queue_name(workflow, scoped_id(tenant, run_id))
+
+    @property
+    def stored_id(self) -> str:
+        """The ID under which the broker knows the run."""
+        return records.split_history_queue_name(self.queue)[1]
+
+    def wait(self, deadline: Deadline = NO_DEADLINE, limit_s: float | None = None) -> None:
+        """Locate the run. Block while its start is in an outbox, as `PendingStart.wait` does."""
+        if not self._is_located:
+            self._app._transports.for_thread().run_operation(self.locate)
+        for queue in self._possible_queues():
+            PendingStart(self._app, queue).wait(deadline, limit_s)
+        if not self._is_located:
+            self._app._transports.for_thread().run_operation(self.locate)
+
+    async def wait_async(self, limit_s: float | None = None) -> None:
+        """Like `wait`, for trio and asyncio."""
+        if not self._is_located:
+            await self._app._transports.for_loop().run_operation_async(self.locate)
+        for queue in self._possible_queues():
+            await PendingStart(self._app, queue).wait_async(limit_s)
+        if not self._is_located:
+            await self._app._transports.for_loop().run_operation_async(self.locate)
+
+    async def locate(self, channel: OperationChannel) -> None:
+        """Ask the broker which queue has the run. Without one, `queue` is where it would start."""
+        if self._is_located:
+            return
+        unscoped = await self._find_unscoped(channel)
+        if (unscoped is None or unscoped.is_id_free) and await find_state(self.queue, channel):
+            self._is_located = True
+        elif unscoped is not None:
+            self.queue = self._unscoped
+            self._is_located = True
+
+    async def find_holder(self, channel: OperationChannel) -> str | None:
+        """Return the queue of the tenant's run that has this ID without a scope, if any."""
+        unscoped = await self._find_unscoped(channel)
+        return None if unscoped is None or unscoped.is_id_free else self._unscoped
+
+    async def _find_unscoped(self, channel: OperationChannel) -> RunState | None:
+        found = await find_state(self._unscoped, channel)
+        return found if found is not None and found.tenant in {self.tenant, None} else None
+
+    def _possible_queues(self) -> list[str]:
+        return [self.queue] if self._is_located else [self.queue, self._unscoped]

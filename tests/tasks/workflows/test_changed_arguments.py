@@ -1,0 +1,149 @@
+"""A replay that gives a step other arguments pauses the run, until an operator accepts that."""
+
+from dataclasses import dataclass, field, make_dataclass
+from functools import partial
+from itertools import chain, count, repeat
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+import trio
+
+from leveret.task_protocol.histories import records
+from leveret.tasks.workflows.calls import arguments_text
+from tests.support.management.workflows import RUNS, serving
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+
+async def echo(value):
+    return value
+
+
+def changing(app, **options):
+    customers = chain(["ada"], repeat("bob"))
+
+    @app.workflow(name="main", **options)
+    async def main(flow):
+        paid = await flow.call(echo, next(customers))
+        await flow.wait_for("end")
+        return paid
+
+    return main
+
+
+@pytest.mark.parametrize(
+    ("option", "record_format", "status"),
+    [
+        (None, records.RECORD_FORMAT, "PAUSED"),
+        (False, records.RECORD_FORMAT, "RUNNING"),
+        (None, 3, "RUNNING"),
+        (True, 3, "PAUSED"),
+    ],
+)
+async def test_a_replay_notices_other_arguments(
+    app, leveret_worker, caplog, monkeypatch, option, record_format, status
+):
+    main = changing(app, pause_on_changed_arguments=option)
+    async with leveret_worker(app, kill="after_step"):
+        with monkeypatch.context() as caller:
+            caller.setattr(records, "RECORD_FORMAT", record_format)
+            run = await main.send()
+        for _ in range(2):
+            await trio.sleep(5)
+            assert status == await run.status_async()
+
+    assert 1 == caplog.text.count("step 1 (echo) was recorded with other arguments")
+
+
+@pytest.mark.parametrize("path", [f"{RUNS}/main/7/resume", "/api/workflow-batches/%2F/resume"])
+async def test_an_operator_accepts_the_changes_so_far_but_no_later_one(app, path):
+    names = {"first": "ada", "second": "ada"}
+
+    @app.workflow(name="main")
+    async def main(flow):
+        paid = []
+        for step in list(names):
+            paid.append(await flow.call(echo, names[step]))
+            await flow.wait_for("next")
+        return paid
+
+    async def resume(**fields):
+        chosen = {"state": "paused"} if "batches" in path else {}
+        await here.api.call("POST", path, chosen | fields)
+        await trio.sleep(5)
+        return await run.status_async()
+
+    async with serving(app) as here:
+        run = await main.start_async("7")
+        for step in names:
+            await trio.sleep(5)
+            names[step] = "bob"
+            await run.signal_async("next")
+            await trio.sleep(5)
+            assert "PAUSED" == await resume()
+            assert "PAUSED" != await resume(accept_changed_arguments=True)
+        assert ["ada", "ada"] == await run
+
+
+def as_dataclass(fields):
+    made = {name: field(**{how: value}) for name, (how, value) in fields.items()}
+    return make_dataclass("Draft", [("text", str), *((name, object, made[name]) for name in made)])
+
+
+def as_model(fields):
+    made = {name: (object, pydantic.Field(**{how: value})) for name, (how, value) in fields.items()}
+    return pydantic.create_model("Draft", text=(str, ...), **made)
+
+
+def as_struct(fields):
+    made = [(name, object, msgspec.field(**{how: value})) for name, (how, value) in fields.items()]
+    return msgspec.defstruct("Draft", [("text", str), *made])
+
+
+def as_attrs(fields):
+    made = {
+        name: attrs.field(**{how.removeprefix("default_"): value})
+        for name, (how, value) in fields.items()
+    }
+    return attrs.make_class("Draft", {"text": attrs.field(), **made})
+
+
+@dataclass
+class Style:
+    size: int = 12
+
+
+@pytest.mark.parametrize("make", [as_dataclass, as_model, as_struct, as_attrs])
+@pytest.mark.parametrize("language", ["en", "de"])
+async def test_a_new_field_is_a_change_only_without_its_default(
+    app, leveret_worker, make, language
+):
+    old = {"is_final": ("default", False)}
+    new = old | {
+        "language": ("default", "en"),
+        "tags": ("default_factory", list),
+        "readers": ("default_factory", lambda: ["ada"]),
+        "style": ("default_factory", Style),
+    }
+    drafts = chain([make(old)(text="hi")], repeat(make(new)(text="hi", language=language)))
+
+    async def review(drafts): ...
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(review, {"drafts": [next(drafts)]})
+        await flow.wait_for("end")
+
+    async with leveret_worker(app, kill="after_step"):
+        run = await main.send()
+        await trio.sleep(5)
+        assert ("RUNNING" if language == "en" else "PAUSED") == await run.status_async()
+
+
+def test_a_comparison_calls_no_factory_that_may_have_an_effect():
+    numbers = count()
+    draft = as_dataclass({"number": ("default_factory", lambda: next(numbers))})("hi")
+    arguments_text(partial(print, draft))
+    assert 1 == next(numbers)
