@@ -501,7 +501,7 @@ async def _run_broker(
                 nursery.start_soon(serve_revoked_steps, context)
                 nursery.start_soon(report_when_confirmed, context)
                 if is_managed:
-                    services.audit.flush_when_supported()
+                    services.audit.submit_loaded()
                 if stack.environment.has_control_socket or context.endpoints.management:
                     nursery.start_soon(watch_problems, context)
                 context.phase = "serving"

@@ -67,7 +67,7 @@ async def test_the_recording_is_what_rabbitmq_answers(tmp_path):
 
 async def test_each_key_applies_to_the_same_types_as_in_rabbitmq(autojump_clock):
     expected = json.loads(RECORDING.read_text())
-    # RabbitMQ 4.2 refuses these, but programs for our earlier releases may use them.
+    # RabbitMQ 4.2 refuses these, but our manual allows them.
     expected["consumer-timeout"]["operator_policy"] = list(survey.QUEUE_TYPES)
     expected |= {key: {"policy": ["classic"]} for key in VALUES if key.startswith("ha-")}
 

@@ -41,7 +41,7 @@ def retry(lab, delay_ms=1000, attempts=1, consumer=CONSUMER):
 
 
 async def raw_retry(channel, message, delay_s, attempts, **fields):
-    """Ask for a retry that isn't ordinary, as release 1.2.0 does."""
+    """Ask for a retry that isn't ordinary."""
     request = OutcomeRequest(
         message.delivery_tag, "retry", attempts, delay=delay_s * 1000, **fields
     )

@@ -10,6 +10,7 @@ from leveret.broker.queues.leader import filter_index, scanned_values, stream_le
 from leveret.broker.queues.leader.filters import FILTER_VALUE_HEADER, FilterValueCache
 from leveret.broker.queues.replicated.key_index import KeyIndex
 from leveret.client import Properties
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.testing import cluster
 from tests.support import keyed_streams
 from tests.support.keyed_streams import put, stream_at
@@ -32,7 +33,7 @@ def tested(monkeypatch):
 def has_index(request, monkeypatch):
     """Whether the stream is like that of the results, whose index has the filter values."""
     if request.param:
-        monkeypatch.setattr(queue_traits, "RESULT_STREAM", "s")
+        monkeypatch.setitem(queue_traits._BY_NAME, "s", queue_traits._BY_NAME[RESULT_STREAM])
     return request.param
 
 

@@ -19,7 +19,7 @@ from tests.support.http_api import managed
 from tests.support.node import slow_syncs
 
 RAW = "raw-retry reserved"
-"""Retries by the requests that 1.2.0 documents, which no limit touches. A reserved one waits
+"""Retries that aren't ordinary, which no limit touches. A reserved one waits
 here without a consumer, because its new leader still expects one."""
 WAITING = "deferred ready settling"
 RETRIES = "retrying task-retry"

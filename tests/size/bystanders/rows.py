@@ -189,7 +189,6 @@ _CONSUMERS = {
             "x-consumer-timeout": 60_000,
             "x-durability": "written",
             "x-leveret-comes-back": True,
-            "x-leveret-offer-session": True,
             "x-leveret-position-header": "position",
         }.items()
     },

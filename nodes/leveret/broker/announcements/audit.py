@@ -114,7 +114,7 @@ class AuditTrail:
             for one in msgspec.msgpack.decode(file.read(0, FILE_BYTES_MAX), type=list[AppendAudit]):
                 self._pending[one.section].append(one)
 
-    def flush_when_supported(self) -> None:
+    def submit_loaded(self) -> None:
         """Submit the entries that `open` has loaded."""
         self._flush()
 

@@ -259,14 +259,6 @@ class BrokerServices:
         """Return the latest time that can be true now. A stored wait starts from it."""
         return self.now_ms() + self.clock_corrections.margin_ms
 
-    def cluster_format(self) -> int:
-        """Return the data format version that the cluster has agreed on."""
-        return self.catalog.model.format
-
-    def supports_format(self, version: int) -> bool:
-        """Return whether the cluster uses this format or a newer one."""
-        return self.catalog.model.format >= version
-
     def queue_features(self, queue: Queue) -> QueueFeatures:
         """Return the features that a queue gets from its arguments and policies."""
         features = resolve_features(

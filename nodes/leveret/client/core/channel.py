@@ -422,12 +422,11 @@ class ChannelCore:
             self.topology.recent_deletions.on_publish(exchange, routing_key)
         self.published_count += 1
         if self.confirms:
-            # This is `is_channel_open`, inlined because it runs for every message.
-            if self.settlements.epoch.has_ended:
-                self.confirm_window.add_unsent(pending)
-            else:
+            if self.settlements.is_channel_open:
                 self.confirm_window.add(pending)
                 self.confirm_window.write(pending)
+            else:
+                self.confirm_window.add_unsent(pending)
         else:
             self.transaction.has_uncommitted_work = self.transaction.is_enabled
             self.confirm_window.write(pending)
