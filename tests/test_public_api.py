@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tarfile
 import tomllib
+from collections import defaultdict
 from importlib import import_module, metadata
 from io import BytesIO
 from itertools import chain
@@ -53,7 +54,7 @@ def find(name):
 
 
 def code_of_the_manual():
-    """Return the examples of the previous release, and all that its pages set as code."""
+    """Return the code of each of the previous release's examples and pages."""
     command = ["git", "archive", released.PREVIOUS, *MANUAL]
     archive = subprocess.check_output(command, cwd=released.ROOT)
     code = []
@@ -63,10 +64,10 @@ def code_of_the_manual():
                 code.append(files.extractfile(file).read().decode())
             elif file.name.endswith(".md"):
                 page = files.extractfile(file).read().decode()
-                code += re.findall(r"```py.*?```", page, flags=re.DOTALL)
+                blocks = re.findall(r"```py.*?```", page, flags=re.DOTALL)
                 prose = re.sub(r"```.*?```", "", page, flags=re.DOTALL)
-                code += re.findall(r"`[^`\n]+`", prose)
-    return "\n".join(code)
+                code.append("\n".join([*blocks, *re.findall(r"`[^`\n]+`", prose)]))
+    return code
 
 
 def shown_names(names, code):
@@ -74,6 +75,7 @@ def shown_names(names, code):
     members = set(re.findall(r"[.`](\w+)", code))
     shown = dict.fromkeys(MODULES, frozenset(re.findall(r"\w+", code)))
     shown["leveret.tasks.App"] = frozenset(re.findall(r"\b[aA]pp\.(\w+)", code))
+    shown["leveret.tasks.Celery"] = shown["leveret.tasks.App"]
     parts = (name.rpartition(".") for name in names)
     return [f"{owner}.{name}" for owner, _, name in parts if name in shown.get(owner, members)]
 
@@ -110,9 +112,13 @@ def test_the_names_and_signatures_of_a_release_still_work(tmp_path):
     environment = released.environment(tmp_path)
     command = [sys.executable, "-P", public_api.__file__, *MODULES]
     api = json.loads(subprocess.check_output(command, env=environment, cwd=tmp_path))
-    code = code_of_the_manual()
-    keywords = set(re.findall(r"(\w+)[=`]", code))
-    shown = shown_names(api, code)
+    pages = code_of_the_manual()
+    keywords = defaultdict(set)  # for each name, those of the pages that show it
+    for page in pages:
+        on_page = set(re.findall(r"(\w+)[=`]", page))
+        for word in set(re.findall(r"\w+", page)):
+            keywords[word] |= on_page
+    shown = shown_names(api, "\n".join(pages))
     broken = []
     for name in shown:
         before = api[name]
@@ -122,7 +128,8 @@ def test_the_names_and_signatures_of_a_release_still_work(tmp_path):
             broken.append(f"{name} is gone")
             continue
         if before is not None and (now := public_api.parameters(thing)) is not None:
-            broken += (f"{name}: {problem}" for problem in problems(before, now, keywords))
+            found = problems(before, now, keywords[name.rpartition(".")[2]])
+            broken += (f"{name}: {problem}" for problem in found)
 
     assert len(shown) > 300
     assert [] == [one for one in broken if one not in TOLD_APART_BY_TYPE]

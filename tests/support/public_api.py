@@ -18,7 +18,7 @@ def parameters(thing):
         found = inspect.signature(thing).parameters.values()
     except (TypeError, ValueError):
         return None
-    aliases = getattr(thing, "aliases", {})
+    aliases = getattr(thing, "aliases", {})  # the previous release has some
     return [
         [
             one.name,

@@ -14,6 +14,7 @@ from leveret.extensions import revocations
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, signals
+from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.calls.outbox.rows import MESSAGES_KEY
 from leveret.tasks.calls.outbox.sender import _send_messages
 from leveret.tasks.calls.outbox.stored_messages import encode_batch
@@ -90,7 +91,7 @@ def test_a_unique_key_is_free_when_revoke_returns(erase, other, countdown, by_st
 
 def test_a_call_that_was_revoked_in_the_outbox_does_not_keep_its_key(app, erase, other):
     signature = erase.s().set(unique_key="a", countdown=DAY_S)
-    batch, key = app.build_unsent(signature)
+    batch, key = app._sender.build_row(signature, OutboxRow(app), {})
     other.control.revoke(key.task_id)
 
     _send_messages(app, {MESSAGES_KEY: encode_batch(batch, key)})

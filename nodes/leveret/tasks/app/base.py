@@ -62,7 +62,6 @@ from leveret.tasks.signals import Once
 from leveret.tasks.signature import Signature, register_stamper, signature
 from leveret.tasks.stamps import stamp
 from leveret.tasks.support import discovery
-from leveret.tasks.support.keyword_aliases import keyword_aliases
 from leveret.tasks.support.unused_keywords import check_unused, warn_of_unknown
 from leveret.tasks.support.version import version
 from leveret.tasks.task import (
@@ -122,7 +121,7 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
 
     @cached_property
     def former_names(self) -> dict[str, str]:
-        """Maps the names under which 1.1.0 sent calls to the names that their tasks have now."""
+        """Maps the default name of a renamed task to its name. A stored call may have either."""
         return {}
 
     def __missing__(self, name: str) -> Task[..., Any, Any]:
@@ -536,10 +535,9 @@ class App(Forwarders):
 
     # Configuration
 
-    @keyword_aliases(obj="source")
     def config_from_object(
         self,
-        source: object,
+        obj: object,
         silent: bool = False,  # noqa: FBT001, FBT002 - as in Celery
         force: bool = False,  # noqa: FBT001, FBT002
         namespace: str | None = None,
@@ -549,7 +547,7 @@ class App(Forwarders):
         With `namespace="CELERY"`, only names that begin with `CELERY_` count, as in Django.
         """
         self.namespace = namespace
-        self.conf.load_lazily(source, namespace=namespace)
+        self.conf.load_lazily(obj, namespace=namespace)
         if force:
             try:
                 len(self.conf)  # loads the source
@@ -557,17 +555,20 @@ class App(Forwarders):
                 if not silent:
                     raise
 
-    @keyword_aliases(fun="source")
-    def add_defaults(self, source: object) -> None:
+    def add_defaults(self, fun: object) -> None:
         """Add default settings, from a mapping or from a function that returns one."""
-        self.conf.add_defaults(source)
+        self.conf.add_defaults(fun)
 
-    @keyword_aliases(variable_name="name")
-    def config_from_envvar(self, name: str, silent: bool = False, force: bool = False) -> None:  # noqa: FBT001, FBT002
+    def config_from_envvar(
+        self,
+        variable_name: str,
+        silent: bool = False,  # noqa: FBT001, FBT002 - as in Celery
+        force: bool = False,  # noqa: FBT001, FBT002
+    ) -> None:
         """Read settings from the module whose name is in the given environment variable."""
-        if silent and not os.environ.get(name):
+        if silent and not os.environ.get(variable_name):
             return
-        self.config_from_object(config_module_from_env(name), force=force)
+        self.config_from_object(config_module_from_env(variable_name), force=force)
 
     def setup_security(
         self,

@@ -12,7 +12,7 @@ import sys
 from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
-from enum import Enum, EnumType
+from enum import Enum
 from typing import Any, Final
 from uuid import UUID
 
@@ -124,7 +124,7 @@ def _find_member(data: object, tag: Tag) -> Enum | None:
     found: Any = sys.modules.get(module)
     for name in path.split("."):
         found = getattr(found, "__dict__", {}).get(name)
-    if isinstance(found, EnumType):
+    if isinstance(found, type) and issubclass(found, Enum):
         with suppress(ValueError):  # the member is gone, which an annotation will report
             return convert_enum(data, found)
     return None

@@ -138,6 +138,7 @@ def _equals_its_base(value: Any) -> bool:
         return value.keys() >= SIGNATURE_KEYS or bool(value == dict(value.items()))
     if isinstance(value, str):
         return bool(value == str.__str__(value))
+    base: Any
     for base in list, tuple, int, float:
         if isinstance(value, base):
             return bool(value == base(value) or value != value)  # noqa: PLR0124 - NaN

@@ -28,7 +28,14 @@ from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, untag
 from leveret.tasks.support.introspection import signature_of
 
 CACHED_CONVERTERS_MAX: Final = 1024
-_PLAIN_CLASSES: Final = (*SERIALIZED_WITH_TYPE, *PLAIN_TYPES, bytes, range, timedelta, Enum)
+_PLAIN_CLASSES: Final[tuple[Any, ...]] = (
+    *SERIALIZED_WITH_TYPE,
+    *PLAIN_TYPES,
+    bytes,
+    range,
+    timedelta,
+    Enum,
+)
 
 MisfitHandler = Callable[[Any, ValidationError], object]
 

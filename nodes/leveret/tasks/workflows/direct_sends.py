@@ -52,7 +52,9 @@ class DirectSends(Destination):
             return None if result is None else result.as_tuple()
 
         def load(ids: Any) -> Any:
-            return app.frozen(deepcopy(call)) if ids is None else result_from_tuple(ids, app)
+            return (
+                app._sender.freeze(deepcopy(call)) if ids is None else result_from_tuple(ids, app)
+            )
 
         return self.send_once(call.task, send, dump, load)
 

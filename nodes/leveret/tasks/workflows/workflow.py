@@ -299,7 +299,9 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         start.tenant = tenant
         if self.timeout_s is not None:
             start.due_ms = messages.now_ms() + round(self.timeout_s * 1000)
-        messages.set_record_value(start, list(arguments), self.app.conf.task_serializer)
+        messages.set_record_value(
+            start, [list(arguments[0]), arguments[1]], self.app.conf.task_serializer
+        )
         if start.types:
             accept = frozenset({start.content_type or ""})
             arrived = serialization.decode(start.content_type, start.body, accept, start.types)
@@ -533,12 +535,12 @@ class Run(Generic[T]):
         self, name: str, *args: object, timeout: float = ANSWER_TIMEOUT_S, as_type: object = Any
     ) -> Any:
         """Call a function that the run has marked with `@flow.query`, and return its value."""
-        record = self._make_record(records.QUERY, name, args)
+        record = self._make_record(records.QUERY, name, list(args))
         return convert_to(self._request(record, self._start_deadline(timeout)), as_type)
 
     async def query_async(self, name: str, *args: object, as_type: object = Any) -> Any:
         """Call one of the run's query functions from trio or asyncio code, and return its value."""
-        answer = await self._request_async(self._make_record(records.QUERY, name, args))
+        answer = await self._request_async(self._make_record(records.QUERY, name, list(args)))
         return convert_to(answer, as_type)
 
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
@@ -546,7 +548,7 @@ class Run(Generic[T]):
         deadline = self._start_deadline(timeout)
         stored = deadline.run(partial(self._look_up, self._read_state, deadline))
         if stored is None:
-            return str(self._request(self._make_record(records.QUERY, "", ()), deadline))
+            return str(self._request(self._make_record(records.QUERY, "", []), deadline))
         wait_s = self._take_input_wait_s(stored)
         ask = partial(
             self._app._transports.for_thread().run_operation,
