@@ -9,6 +9,7 @@ import trio
 from leveret.client import connect
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, Broadcast
+from leveret.tasks.calls import call_planner
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.routing import Queue
 from leveret.testing.tasks import worker
@@ -56,8 +57,9 @@ async def test_an_end_is_known_to_other_workers_whatever_their_clocks_say(
 
 
 async def test_successor_of_a_repeated_task_runs_only_once(
-    app, runs, leveret_worker, autojump_clock
+    app, runs, leveret_worker, autojump_clock, monkeypatch
 ):
+    monkeypatch.setattr(call_planner, "number_calls", lambda *_: {})  # it refuses an ended ID
     note = app.tasks["note"]
     id_ = new_id()
     async with leveret_worker(app, queues=["celery"]) as made:

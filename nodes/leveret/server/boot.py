@@ -59,6 +59,7 @@ from leveret.management.operations.sampling.rates import NodeRateMeter, RateTrac
 from leveret.management.operations.table import OperationTable
 from leveret.management.operations.task_index import StepTaskIndex
 from leveret.management.operations.task_queues import TaskQueues
+from leveret.management.task_services.abandoned_chords import ChordCleaner
 from leveret.management.task_services.revocations.confirmation import report_when_confirmed
 from leveret.management.task_services.revocations.requests import serve_revocations
 from leveret.management.task_services.waiting_calls.requests import serve_waiting_calls
@@ -498,6 +499,7 @@ async def _run_broker(
                 nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
                 nursery.start_soon(RunCleaner(context).run)
+                nursery.start_soon(ChordCleaner(context).run)
                 nursery.start_soon(serve_revoked_steps, context)
                 nursery.start_soon(report_when_confirmed, context)
                 if is_managed:

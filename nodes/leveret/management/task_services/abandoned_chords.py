@@ -12,6 +12,7 @@ from typing import Final
 import trio
 
 from leveret.actors import paced
+from leveret.broker.arguments import decode_arguments
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.management.operations.catalog_access import change_catalog
@@ -19,8 +20,7 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.table import OperationError
 from leveret.management.operations.task_index import ANY_GROUP
 from leveret.management.operations.workflows.step_tasks import missing_tasks
-from leveret.task_protocol.ids import timestamp_of
-from leveret.task_protocol.lifetimes import ABANDONED_S
+from leveret.task_protocol.lifetimes import ABANDONED_S, CHORD_START_ARGUMENT
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
 from leveret.task_protocol.work_reports import RUNNING_GROUP
 
@@ -35,7 +35,7 @@ class ChordCleaner:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._began_s: dict[int, float] = {}
-        """By uid. Unless a chord's ID has its time, it counts from the search that first saw it."""
+        """By uid. Unless a queue names its start, it counts from the search that first saw it."""
         self._suspects: set[tuple[int, int]] = set()
         """The uid and the number of parts of each chord whose tasks the last search has missed."""
 
@@ -80,7 +80,7 @@ class ChordCleaner:
             if queue.name.startswith(CHORD_QUEUE_PREFIX) and queue.uid in services.system_queues
         ]
         self._began_s = {
-            queue.uid: self._began_s.get(queue.uid) or timestamp_of(_group_id(queue)) or now_s
+            queue.uid: self._began_s.get(queue.uid) or _start_s(queue) or now_s
             async for queue in paced(chords)
         }
         return [
@@ -92,3 +92,8 @@ class ChordCleaner:
 
 def _group_id(queue: Queue) -> str:
     return queue.name.removeprefix(CHORD_QUEUE_PREFIX)
+
+
+def _start_s(queue: Queue) -> int:
+    start_s = decode_arguments(queue.arguments).get(CHORD_START_ARGUMENT)
+    return start_s if isinstance(start_s, int) else 0

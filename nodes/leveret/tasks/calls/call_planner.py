@@ -13,6 +13,7 @@ from leveret.tasks.runtime.current import current_call
 
 from .checks import check_call
 from .options import TASK_ATTRIBUTE_OPTIONS, reject_misspelled, validate_options
+from .own_ids import number_calls
 from .plan import Plan
 from .planner import (
     add_message,
@@ -52,11 +53,15 @@ def plan_call(
         call.options.update({**check_call_options(app, options), **call.stamps})
     reply_to = None if call.options.get("ignore_result") else destination.reply_to(app, call)
     may_have_own_id = "task_id" in call.options or call.subtask_type is not None
+    has_callbacks = "link" in call.options or "link_error" in call.options
+    may_reuse_id = reply_to and destination.starts_calls and (may_have_own_id or has_callbacks)
     parent = destination.parent()
     batch = OutgoingBatch()
     result: AnyResult | None
     if call.is_through and call.subtask_type is None:  # its overridden methods have run
         result = freeze_single_task(call, app, reply_to)
+        if may_reuse_id:
+            batch.own_ids = number_calls(app, call)
         if args or kwargs:
             call.take(args, kwargs)
         check_call(app, call)
@@ -66,6 +71,8 @@ def plan_call(
         add_message(batch, call, app, ())
     elif (result := (yield from freeze_incrementally(call, app, reply_to))) is not None:
         check_call(app, call)
+        if may_reuse_id:
+            batch.own_ids = number_calls(app, call)
         inherited = {} if parent is None else inherited_options(app, parent, call.options)
         if parent is not None:
             record_child(result, options)

@@ -35,6 +35,9 @@ class Destination:
     is_replay = False
     """Whether calls must go through `call_once` before they are planned."""
 
+    starts_calls = True
+    """False if the calls are parts of one that was planned before."""
+
     def run(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Call a function whose calls go to this destination."""
         token = current_destination.set(self)
@@ -87,6 +90,8 @@ class Capture(Destination):
 
     The owner of the batch has chosen their parent, and takes their unique key.
     """
+
+    starts_calls = False
 
     def __init__(self, batch: OutgoingBatch) -> None:
         self._batch = batch

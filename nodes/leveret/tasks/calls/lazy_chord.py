@@ -27,6 +27,7 @@ from leveret.tasks.signature import Signature, maybe_signature
 
 from .call_planner import check_call_options, inherited_options, record_child
 from .destinations import BROKER
+from .own_ids import number_calls
 from .planner import (
     ACCUMULATE_TASK,
     MULTI_PART_HEADER,
@@ -82,6 +83,8 @@ def send_lazy_chord(
         header.results += [require_result(freeze(one, app, reply_to)) for one in chunk]
         part = chord(chunk, body, kwargs={"group_id": id_}, app=app)
         batch = OutgoingBatch()
+        if reply_to:
+            batch.own_ids = number_calls(app, part)
         run_to_end(
             plan_chord(batch, part, app, args, kwargs, others, (), extra_parts=int(has_more))
         )

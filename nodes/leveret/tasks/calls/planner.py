@@ -14,7 +14,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from leveret.amqp.system_queues import system_mark
+from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.lifetimes import CHORD_START_ARGUMENT
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
 from leveret.tasks.canvas import (
     EVERY_STEP_OPTIONS,
@@ -366,7 +368,11 @@ def chord_parts_queue(group_id: str, size: int | None) -> Queue:
     If the size is known, the queue has room for all results but one, so the worker whose result is
     refused knows that it is the last.
     """
-    arguments: dict[str, Any] = {"x-expires": CHORD_QUEUE_EXPIRY_MS, **system_mark("chord")}
+    arguments: dict[str, Any] = {
+        "x-expires": CHORD_QUEUE_EXPIRY_MS,
+        CHORD_START_ARGUMENT: int(clock.now().timestamp()),
+        **system_mark("chord"),
+    }
     if size is not None:
         arguments |= {"x-max-length": size - 1, "x-overflow": "reject-publish"}
     return Queue(f"{CHORD_QUEUE_PREFIX}{group_id}", queue_arguments=arguments)

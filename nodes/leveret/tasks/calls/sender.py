@@ -19,6 +19,7 @@ from .message_builder import (
     build_message,
     sent_events,
 )
+from .own_ids import CallStart
 from .planner import freeze, run_to_end
 
 if TYPE_CHECKING:
@@ -144,14 +145,26 @@ class Sender:
         """
         batch.messages += sent_events(self._app, batch.messages)
         notify_published = after_publish_notifier(batch)
-        (transport or self._app._transports.for_thread()).send(batch)
+        if batch.own_ids and transport is None:
+            start = CallStart(self._app, batch.own_ids, is_committed=batch.is_committed)
+            start.announce()
+            with start.sending():
+                self._app._transports.for_thread().send(batch)
+        else:
+            (transport or self._app._transports.for_thread()).send(batch)
         notify_published()
 
     async def publish_async(self, batch: OutgoingBatch) -> None:
         """Publish messages from trio or asyncio code, as `publish` does."""
         batch.messages += sent_events(self._app, batch.messages)
         notify_published = after_publish_notifier(batch)
-        await self._app._transports.for_loop().send_async(batch)
+        if batch.own_ids:
+            start = CallStart(self._app, batch.own_ids)
+            await start.announce_async()
+            with start.sending():
+                await self._app._transports.for_loop().send_async(batch)
+        else:
+            await self._app._transports.for_loop().send_async(batch)
         notify_published()
 
     def _may_leave(self, call: Signature, options: Mapping[str, Any]) -> bool:

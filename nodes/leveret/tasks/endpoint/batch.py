@@ -63,11 +63,23 @@ class ReservedNumbers(NamedTuple):
 class OutgoingBatch:
     """The messages that one task call publishes, and the queues to declare only for that call."""
 
-    __slots__ = ("is_announced", "messages", "numbers", "queues", "unsendable")
+    __slots__ = (
+        "is_announced",
+        "is_committed",
+        "messages",
+        "numbers",
+        "own_ids",
+        "queues",
+        "unsendable",
+    )
 
     def __init__(self, messages: Iterable[OutgoingMessage] = ()) -> None:
         self.queues: list[Queue] = []
         self.messages = list(messages)
+        self.own_ids: Mapping[str, int] | None = None
+        """The numbers of the calls whose IDs may be in use, by ID. See `calls/own_ids.py`."""
+        self.is_committed = False
+        """Whether its caller has returned, because an outbox sends it."""
         self.is_announced = False
         """Whether `after_task_publish` is left to an outbox."""
         self.numbers: ReservedNumbers | None = None

@@ -22,8 +22,9 @@ from leveret.client.errors import is_permanent
 from leveret.client.tracing import extracted
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.lifetimes import DUE_HEADER, keep_header
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import REUSABLE_HEADER, TaskMeta
+from leveret.task_protocol.results import CALL_NUMBER_HEADER, REUSABLE_HEADER, TaskMeta
 from leveret.tasks import states
 from leveret.tasks.calls.chord_queue import (
     TASK_ID_HEADER,
@@ -74,6 +75,7 @@ from .retries import retry_in_place
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from datetime import datetime
 
     from leveret.client import Channel, Properties
     from leveret.tasks.app import App
@@ -287,6 +289,7 @@ class TaskFinalizer:
             task,
             ends_attempt=not is_rejected,
             runtime_s=task_result.runtime_s,
+            eta=_next_eta(task_result),
         )
         batch = None
         replied = attempt.claim.result if attempt and task_result.state == states.SUCCESS else None
@@ -580,6 +583,7 @@ class TaskFinalizer:
                     id=leaf.id,
                     correlation_id=leaf.id,
                     reply_to=leaf.options.get("reply_to"),
+                    headers=dict(leaf.options.get("headers") or {}),
                 )
                 stored = step_error_to_dict(result.value) if is_step(dropped) else error
                 self._add_result(batch, dropped, None, result.state, stored, result.traceback)
@@ -701,11 +705,13 @@ class TaskFinalizer:
         is_retried_in_place: bool = False,
         runtime_s: float | None = None,
         is_explicit: bool = False,
+        eta: datetime | None = None,
     ) -> None:
         """Add a state message to `batch`, unless the result is ignored.
 
         ends_attempt: this state ends the attempt, so a redelivery of the attempt is skipped.
         is_explicit: the task set it with `update_state`, so it is stored despite `ignore_result`.
+        eta: when the next attempt is due.
         """
         destination = self._app.result_destination(request.reply_to)
         if destination is None or (
@@ -714,6 +720,8 @@ class TaskFinalizer:
         ):
             return
         meta = TaskMeta(request.id, state, value, traceback, request.children)
+        if isinstance(number := request.headers.get(CALL_NUMBER_HEADER), int):
+            meta.call_number = number
         if self._app.conf.result_extended:
             meta.extended = {
                 "name": request.task,
@@ -730,6 +738,10 @@ class TaskFinalizer:
                 meta.extended |= {"args": [first] if is_name else None, "kwargs": None}
         run_headers = describe_run(request.task, request.hostname, runtime_s)
         addressing = destination, request.correlation_id, self._app.conf.result_serializer
+        if destination == RESULT_STREAM:
+            run_headers |= keep_header(self._app.conf.result_expires)
+            if eta is not None:
+                run_headers[DUE_HEADER] = eta.isoformat()
         if destination != request.reply_to and not _is_cancel(state, value):  # from Celery
             run_headers[REUSABLE_HEADER] = True
         is_branch = message.BRANCH_HEADER in request.headers
@@ -770,6 +782,12 @@ def _log_lost_follow_ups(request: Request, error: Exception) -> None:
         task_label(request),
         exc_info=error,
     )
+
+
+def _next_eta(result: TaskResult) -> datetime | None:
+    retry = result.value
+    is_planned = isinstance(retry, Retry) and isinstance(retry.sig, message.Request)
+    return retry.sig.eta if is_planned else None
 
 
 def _is_cancel(state: str, value: Any) -> bool:

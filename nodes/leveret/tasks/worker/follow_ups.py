@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.results import CALL_NUMBER_HEADER
 from leveret.tasks import signals
 from leveret.tasks.calls.chord_queue import CompleteHeader, Part
 from leveret.tasks.calls.destinations import Capture
@@ -319,6 +320,11 @@ def _add_replacement(app: App, batch: OutgoingBatch, request: Request, sig: Any)
     _set_last_id(sig, request.id)  # the caller waits for this ID
     sig.options.setdefault("task_id", request.id)
     freeze(sig, app, request.reply_to)
+    if CALL_NUMBER_HEADER in request.headers:
+        number = {CALL_NUMBER_HEADER: request.headers[CALL_NUMBER_HEADER]}
+        for task in leaf_tasks(sig):
+            if task.id == request.id:
+                task.options["headers"] = {**(task.options.get("headers") or {}), **number}
     nesting = {"replaced_task_nesting": options["replaced_task_nesting"]}
     rest = [
         {**one, "options": {**one.get("options", {}), **nesting}} for one in request.chain or ()

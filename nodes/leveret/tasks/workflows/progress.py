@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from leveret.task_protocol.lifetimes import keep_header
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import NOT_A_TASK_HEADER, TaskMeta
 from leveret.tasks import states
@@ -38,9 +39,9 @@ def reports(app: App, key: str, state: str, info: object = None) -> list[Outgoin
     if app.reply_to() != RESULT_STREAM:
         return []
     meta = TaskMeta(key, state, info)
-    serializer = app.conf.result_serializer
+    headers = {NOT_A_TASK_HEADER: True, **keep_header(app.conf.result_expires)}
     return [
-        state_message(meta, RESULT_STREAM, key, serializer, run_headers={NOT_A_TASK_HEADER: True})
+        state_message(meta, RESULT_STREAM, key, app.conf.result_serializer, run_headers=headers)
     ]
 
 

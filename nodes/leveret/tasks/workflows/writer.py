@@ -21,6 +21,7 @@ from leveret.client import (
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.lifetimes import keep_header
 from leveret.task_protocol.names import (
     RESULT_STREAM,
     REVOCATION_STREAM,
@@ -260,6 +261,8 @@ class RunWriter:
         headers: dict[str, object] = {
             TASK_NAME_HEADER: records.split_history_queue_name(self.run)[0]
         }
+        if request.reply_to == RESULT_STREAM:
+            headers |= keep_header(self.app.conf.result_expires)
         if request.kind != records.START:
             headers[NOT_A_TASK_HEADER] = True
         return state_message(

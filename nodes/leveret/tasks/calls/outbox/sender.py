@@ -16,6 +16,7 @@ from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import states
 from leveret.tasks.calls.message_groups import GROUP_HEADER
+from leveret.tasks.calls.own_ids import numbers_in
 from leveret.tasks.calls.unique import send_unique
 from leveret.tasks.endpoint.batch import (
     CHUNK_MESSAGES_MAX,
@@ -251,6 +252,8 @@ def _may_pass(row: Row) -> bool:
 def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     batch, key = decode_batch(stored[MESSAGES_KEY])
     batch.is_announced = True
+    batch.is_committed = True
+    batch.own_ids = numbers_in(batch)
     if any(one.properties.reply_to == RESULT_STREAM for one in batch.messages):
         reply_to = app.reply_to()
         if reply_to and reply_to != RESULT_STREAM:

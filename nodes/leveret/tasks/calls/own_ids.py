@@ -1,0 +1,242 @@
+"""Calls whose IDs the program has chosen, and which an earlier call may have had.
+
+Such a call gets a number, which its states repeat, so readers prefer the latest call. Before it is
+sent, the caller looks the ID up. If that is in use, it stores a numbered PENDING state first, so
+nobody reads the earlier call's result any more. Calls with new IDs need none of this.
+
+Spec: docs/reference/tasks.md, "Your own IDs".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from leveret.extensions.revocations import LookedUp, LookUp
+from leveret.task_protocol import clock, states
+from leveret.task_protocol.ids import is_generated_id, is_own_id
+from leveret.task_protocol.lifetimes import keep_header
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report, ResultReader
+from leveret.task_protocol.results import (
+    CALL_NUMBER_HEADER,
+    TASK_NAME_HEADER,
+    TIMESTAMP_HEADER,
+    TaskMeta,
+)
+from leveret.task_protocol.revocations import REUSE_AFTER_S
+from leveret.tasks.canvas import chain, chord, group, leaf_tasks
+from leveret.tasks.endpoint.async_bridge import await_future
+from leveret.tasks.endpoint.batch import OutgoingBatch
+from leveret.tasks.endpoint.direct_reply import was_called_recently
+from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.endpoint.revocations import split_keys
+from leveret.tasks.signature import as_list, signature
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
+    from leveret.tasks.endpoint.operations import OperationChannel
+    from leveret.tasks.endpoint.result_store import StoredMessages
+    from leveret.tasks.signature import Signature
+
+_last_number = 0
+
+
+def number_calls(app: App, call: Signature) -> dict[str, int]:
+    """Number the tasks of a frozen signature whose IDs may be in use. Return them by ID.
+
+    An ID that this process has generated is only checked, and has the number 0.
+    """
+    numbers: dict[str, int] = {}
+    number = 0
+    for task in _tasks_with_callbacks(app, call):
+        options = task.options
+        id_ = options.get("task_id")
+        if not isinstance(id_, str) or options.get("ignore_result") or task.task in app.workflows:
+            continue
+        if not is_own_id(id_):
+            numbers[id_] = number = number or _next_number()
+            options["headers"] = {**(options.get("headers") or {}), CALL_NUMBER_HEADER: number}
+        elif app._results.cache.has_final_state(id_) or not (
+            app._results.is_pushed(id_) or was_called_recently(id_)
+        ):
+            numbers[id_] = 0
+    return numbers
+
+
+def _next_number() -> int:
+    global _last_number  # noqa: PLW0603 - the numbers rise even if the clock doesn't
+    _last_number = number = max(_last_number + 1, int(clock.now().timestamp() * 1_000_000))
+    return number
+
+
+def _tasks_with_callbacks(app: App, call: Signature) -> Iterator[Signature]:
+    """Yield the plain tasks of a signature, and private copies of its callbacks that have IDs."""
+    for name in "link", "link_error":
+        links = [signature(one, app=app) for one in as_list(call.options.get(name))]
+        if any(task.id for link in links for task in leaf_tasks(link)):
+            call.options[name] = links = deepcopy(links)
+            for link in links:
+                yield from _tasks_with_callbacks(app, link)
+    if isinstance(call, chain | group | chord):
+        for member in (*call.tasks, call.body) if isinstance(call, chord) else call.tasks:
+            yield from _tasks_with_callbacks(app, member)
+    else:
+        yield call
+
+
+def numbers_in(batch: OutgoingBatch) -> dict[str, int]:
+    """Return the numbers in the headers of a batch's calls, by ID."""
+    all_headers = (outgoing.properties.headers or {} for outgoing in batch.messages)
+    return {
+        str(headers.get("id")): number
+        for headers in all_headers
+        if isinstance(number := headers.get(CALL_NUMBER_HEADER), int) and "task" in headers
+    }
+
+
+@dataclass(frozen=True)
+class _Earlier:
+    """The stored state of an ID.
+
+    is_call: False if it is only the cancel of a call that nobody had seen.
+    """
+
+    report: Report
+    is_call: bool
+    reported_s: float
+
+
+class CallStart:
+    """Makes the calls of one batch the latest with their IDs.
+
+    is_committed: an outbox sends them, perhaps again, and their caller can't be refused any more.
+    """
+
+    def __init__(self, app: App, numbers: Mapping[str, int], *, is_committed: bool = False) -> None:
+        self._app = app
+        self._numbers = numbers
+        self._is_committed = is_committed
+        self._earlier: dict[str, _Earlier] = {}
+
+    def announce(self) -> None:
+        """Hide the results of the earlier calls from all readers.
+
+        Raises:
+            ValueError: an ID can't be used again.
+            OperationalError: the broker is unreachable.
+        """
+        if self._app._results.reply_to() == RESULT_STREAM:
+            transport = self._app._transports.for_thread()
+            transport.start_poll(list(self._numbers), self._find_earlier).result()
+            if self._earlier:
+                transport.send(transport.run_operation(self._build_states))
+
+    async def announce_async(self) -> None:
+        """Like `announce`, for trio and asyncio."""
+        if self._app._results.reply_to() == RESULT_STREAM:
+            transport = self._app._transports.for_loop()
+            await await_future(transport.start_poll(list(self._numbers), self._find_earlier))
+            if self._earlier:
+                await transport.send_async(await transport.run_operation_async(self._build_states))
+
+    @contextmanager
+    def sending(self) -> Generator[None]:
+        """Make this process wait for the new calls' results, unless the block fails."""
+        cache = self._app._results.cache
+        numbered = {id_: number for id_, number in self._numbers.items() if number}
+        for id_ in self._numbers.keys() - numbered.keys():
+            if cache.has_final_state(id_) and cache.status(id_) != states.REVOKED:
+                raise _has_ended(id_)  # the broker may not have it yet, or stores no results
+        for id_, number in numbered.items():
+            cache.begin_call(id_, number)
+        try:
+            yield
+        except BaseException:
+            for id_ in numbered:
+                cache.forget(id_)
+            raise
+
+    def _find_earlier(self, stored: StoredMessages) -> None:
+        for id_, messages in stored.by_key.items():
+            reader = ResultReader[Mapping[str, object]]()
+            for message in messages:
+                reader.add(message.headers, Report.from_headers(message.headers))
+            assert reader.current is not None
+            is_call = reader.current.state != states.REVOKED or any(
+                TASK_NAME_HEADER in headers or CALL_NUMBER_HEADER in headers
+                for headers in reader.records
+            )
+            self._earlier[id_] = _Earlier(reader.current, is_call, _reported_s(reader.records[-1]))
+
+    async def _build_states(self, channel: OperationChannel) -> OutgoingBatch:
+        revoked = await _find_revoked(channel, self._earlier)
+        conf = self._app.conf
+        headers = keep_header(conf.result_expires)
+        batch = OutgoingBatch()
+        for id_, earlier in self._earlier.items():
+            number = self._numbers[id_]
+            if self._is_committed:
+                is_new = earlier.report.call_number or earlier.reported_s * 1_000_000 < number
+            else:
+                _refuse_unless_free(id_, number, earlier, is_revoked=id_ in revoked)
+                is_new = True
+            if is_new and number > earlier.report.call_number and id_ not in revoked:
+                meta = TaskMeta(id_, call_number=number)
+                batch.messages.append(
+                    state_message(
+                        meta, RESULT_STREAM, id_, conf.result_serializer, run_headers=headers
+                    )
+                )
+        return batch
+
+
+def _reported_s(headers: Mapping[str, object]) -> float:
+    try:
+        return datetime.fromisoformat(str(headers.get(TIMESTAMP_HEADER))).timestamp()
+    except ValueError:
+        return 0
+
+
+async def _find_revoked(channel: OperationChannel, ids: Iterable[str]) -> set[str]:
+    """Return the IDs whose new calls a worker would discard."""
+    now_s = clock.now().timestamp()
+    revoked = set()
+    for part in split_keys(channel, list(ids)):
+        reply = await channel.request(LookUp(part), LookedUp)
+        for id_, revoked_s in zip(part, reply.times, strict=True):
+            if revoked_s and (is_generated_id(id_) or now_s <= revoked_s + REUSE_AFTER_S):
+                revoked.add(id_)
+    return revoked
+
+
+def _refuse_unless_free(id_: str, number: int, earlier: _Earlier, *, is_revoked: bool) -> None:
+    report = earlier.report
+    if not earlier.is_call:
+        return
+    if is_revoked:
+        raise ValueError(
+            f"the task ID {id_} was revoked, so a new call with it would be discarded too. "
+            "Give the call another ID"
+        )
+    if not report.is_final:
+        return
+    is_free_for_celery = report.is_reusable and not report.is_permanent
+    if not number or (is_generated_id(id_) and not (report.call_number or is_free_for_celery)):
+        raise _has_ended(id_)
+    if report.call_number > number:
+        raise ValueError(
+            f"the task ID {id_} has the result of a call from the future, which would hide the "
+            "new one's. Correct the callers' clocks, or give the call another ID"
+        )
+
+
+def _has_ended(id_: str) -> ValueError:
+    return ValueError(
+        f"the task ID {id_} was generated for a call that has ended, and other processes may have "
+        "cached its result. Give the new call another ID, or call forget() on that result first"
+    )
