@@ -177,7 +177,9 @@ async def _ack(subject):
 
 
 async def _requeue(subject):
-    await (await _take(subject)).nack()
+    message = await _take(subject)
+    if not subject.is_stream:  # A stream has no such state.
+        await message.nack()
 
 
 async def _expire(subject):
