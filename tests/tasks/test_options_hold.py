@@ -82,6 +82,24 @@ async def test_calls_by_name_wait_for_the_key_of_a_caller_that_knows_the_task(
     assert (1, 6) == (farm.most, len(farm.begun))
 
 
+async def test_a_call_waits_for_a_workflows_step_with_its_key(leveret_broker, autojump_clock):
+    farm = Farm(leveret_broker.url, unique="hare")
+    app = farm.app()
+    feed = app.tasks["feed"]
+
+    @app.workflow(name="tour")
+    async def tour(flow):
+        await flow.call(feed, "bob")
+
+    async with worker(app, farm.url):
+        await tour.send()
+        await trio.sleep(5)
+        with trio.fail_after(60):
+            await (await feed.send("bob"))
+
+    assert (1, 2) == (farm.most, len(farm.begun))
+
+
 async def test_the_members_of_a_group_keep_their_own_unique_key(leveret_broker, autojump_clock):
     farm = Farm(leveret_broker.url)
     app = farm.app()
@@ -152,6 +170,25 @@ async def test_calls_by_name_keep_their_order_across_workers(
         steps = [step for step, _ in groupby(step for order, step in events if order == key)]
         assert list(range(12)) == steps
     assert 3 * (2 * 12 + 1) == len(events)
+
+
+@pytest.mark.parametrize("turns", [20, 100, 300])
+async def test_calls_by_name_keep_their_order_if_a_worker_dies_while_it_moves_them(
+    leveret_broker, autojump_clock, turns
+):
+    events = []
+    url = leveret_broker.url
+    web = stranger(url)
+
+    async with web.open(), worker(shop(url, events), url):
+        async with mortal_worker(shop(url, events), url):
+            result = await group(web.signature("apply", (1, step)) for step in range(30)).send()
+            for _ in range(turns):
+                await trio.lowlevel.checkpoint()
+        with trio.fail_after(600):
+            await result
+
+    assert list(range(30)) == [step for (_, step), _ in groupby(events)]
 
 
 async def test_a_call_by_name_fails_if_its_queue_has_no_room_to_put_it_in_order(

@@ -673,7 +673,7 @@ class Beat:
                 holder.id,
             )
             return
-        marker = key and key.sent_marker_batch(batch.messages[-1])
+        marker = None if key is None else key.sent_marker_batch(batch.messages[-1])
         publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
         notify_published = after_publish_notifier(batch)
         events = OutgoingBatch(sent_events(self.app, batch.messages))

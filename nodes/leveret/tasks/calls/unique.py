@@ -91,7 +91,7 @@ def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResul
     marker = key.sent_marker_batch(batch.messages[-1])
     with _Claim(app, key, marker) as claim:
         holder = app._transports.for_thread().run_operation(claim.acquire)
-        if holder is not None and not holder.has_ended:
+        if holder is not None and holder.has_result:
             return handle_duplicate(app, result, key, holder.id)
         try:
             app._sender.publish(batch)
@@ -115,7 +115,7 @@ async def send_unique_async(
         holder = await app._transports.for_loop().run_operation_async(
             claim.acquire, must_finish=True
         )
-        if holder is not None and not holder.has_ended:
+        if holder is not None and holder.has_result:
             return handle_duplicate(app, result, key, holder.id)
         try:
             await app._sender.publish_async(batch)

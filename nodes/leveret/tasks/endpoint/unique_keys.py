@@ -52,7 +52,7 @@ ANY_QUEUE: Final = ""
 """Stands for the queue of a call that an exchange routes."""
 _QUEUE_HEADER: Final = "x-call-queue"
 _GROUP_HEADER: Final = "x-call-group"
-_ENDED_HEADER: Final = "x-call-ended"
+_NO_RESULT_HEADER: Final = "x-call-without-result"
 
 
 class CallPlace(NamedTuple):
@@ -66,12 +66,13 @@ class KeyHolder(NamedTuple):
     """The task that holds a key.
 
     place: None for the key of a limit, which no call holds.
-    has_ended: it has its final state, but its function couldn't be stopped, and still runs.
+    has_result: False if a duplicate can't take its result, and so must be sent. That applies to a
+        workflow's step, and to a function that runs on after its call has ended.
     """
 
     id: str
     place: CallPlace | None = None
-    has_ended: bool = False
+    has_result: bool = True
 
 
 async def acquire_key(
@@ -118,7 +119,7 @@ def _read_marker(marker: Properties) -> KeyHolder:
     place = None
     if _QUEUE_HEADER in headers:
         place = CallPlace(str(headers[_QUEUE_HEADER]), str(headers.get(_GROUP_HEADER)))
-    return KeyHolder(str(marker.correlation_id), place, _ENDED_HEADER in headers)
+    return KeyHolder(str(marker.correlation_id), place, _NO_RESULT_HEADER not in headers)
 
 
 async def _check_holder(
@@ -203,12 +204,12 @@ async def declare_key_queue(
 
 
 def marker_batch(
-    key: str, id_: str, ttl_ms: int, place: CallPlace, *, has_ended: bool = False
+    key: str, id_: str, ttl_ms: int, place: CallPlace, *, has_result: bool = True
 ) -> OutgoingBatch:
     """Return the marker message, which records that a key's task has been sent, and where."""
     headers: Table = {_QUEUE_HEADER: place.queue, _GROUP_HEADER: place.group}
-    if has_ended:
-        headers[_ENDED_HEADER] = True
+    if not has_result:
+        headers[_NO_RESULT_HEADER] = True
     properties = Properties(
         delivery_mode=2, expiration=str(ttl_ms), correlation_id=id_, headers=headers
     )

@@ -296,7 +296,7 @@ class Worker(WorkerState):
             permits.check_broker_supports_limits(
                 self.app.tasks.values(), transport.connection.capabilities
             )
-            runnables = {**self.app.tasks, **self.app.workflows}
+            runnables: dict[str, Any] = {**self.app.tasks, **self.app.workflows}
             ordered = [name for name, runnable in runnables.items() if runnable.ordered_by]
             check_broker_keeps_order(transport.connection.capabilities, ordered)
             for work in (

@@ -46,7 +46,8 @@ async def find_local_ungrouped(
 ) -> int:
     """Return the first call of `tasks` that lacks a group and isn't in `own`, or a later number."""
     stop = max(own)
-    others = sorted(set(await run_as_leader(context, uid, ListUngrouped(stop))).difference(own))
+    ungrouped = await run_as_leader(context, uid, ListUngrouped(stop))
+    others = sorted(set(ungrouped).difference(own))
     async for start in paced(range(0, len(others), STEP_MESSAGES)):
         peek = PeekSequences(others[start : start + STEP_MESSAGES], body_bytes=0)
         for message in await run_as_leader(context, uid, peek):

@@ -37,6 +37,7 @@ from leveret.tasks.endpoint.unique_keys import (
 )
 from leveret.tasks.exceptions import InvalidTaskError
 from leveret.tasks.execution.runner import REPLACED, TaskResult
+from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.worker import abandoned
@@ -163,7 +164,7 @@ class UniqueKeyManager:
         if (holder := await self._try_key(line, key, request)) is None:
             return True
         is_ordered = bool(retry_headers(request))
-        if is_ordered and holder.place == _place_of(request) and not holder.has_ended:
+        if is_ordered and holder.place == _place_of(request) and holder.has_result:
             return False  # the holder waits behind this call
         log.info(
             "task %s is waiting for task %s, which has the same unique key", request.id, holder.id
@@ -259,7 +260,8 @@ class UniqueKeyManager:
 
     async def _mark(self, request: Request, ttl_ms: int, place: CallPlace | None = None) -> None:
         key = str(request.headers[KEY_HEADER])
-        marker = marker_batch(key, request.id, ttl_ms, place or _place_of(request))
+        place = place or _place_of(request)
+        marker = marker_batch(key, request.id, ttl_ms, place, has_result=not is_step(request))
         await self._transport.send(marker, owner=self._ownership.claim_for(request))
 
     async def _renew_periodically(
@@ -346,7 +348,7 @@ class UniqueKeyManager:
         """Let new calls with the key be sent, but not start while an abandoned function runs."""
         place = _place_of(request)
         while abandoned.is_running(request):
-            marker = marker_batch(key, request.id, RENEWED_KEY_TTL_MS, place, has_ended=True)
+            marker = marker_batch(key, request.id, RENEWED_KEY_TTL_MS, place, has_result=False)
             with suppress(ClientError):
                 await self._transport.send(marker)
             with trio.move_on_after(RENEWED_KEY_TTL_MS / 3000):
