@@ -136,12 +136,12 @@ async def test_a_mandatory_message_that_fits_no_queue_is_an_error(
     channel: Channel, name: str
 ) -> None:
     with pytest.raises(Unroutable) as raised:
-        await channel.publish(b"lost", name, mandatory=True)
+        await channel.publish(b"lost", name)
 
     assert (raised.value.reply_code, raised.value.routing_key, raised.value.body) == (
         312, name, b"lost",
     )  # fmt: skip
-    await channel.publish(b"dropped", name)
+    await channel.publish(b"dropped", name, mandatory=False)
 
 
 async def test_of_many_mandatory_messages_those_that_fit_are_published(

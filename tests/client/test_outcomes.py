@@ -25,7 +25,6 @@ from leveret.testing.blocking import broker
 from leveret.testing.tasks import worker
 from tests.client import loops
 from tests.support import nodes
-from tests.support.like_rabbitmq import hide_extensions
 from tests.support.waiting import WITHIN_S, wait_until
 
 RETRY = Retry(attempts=3, delay_s=0.02)
@@ -497,8 +496,8 @@ def test_temporary_queues_share_one_queue_of_failures(service):
 
 @pytest.fixture
 def fallback_service(name, monkeypatch):
-    """A service whose broker has no outcomes, like RabbitMQ."""
-    hide_extensions(monkeypatch)
+    """A service whose broker declines all outcomes."""
+    monkeypatch.setattr("leveret.client.core.outcome_requests._can_send", lambda *_: False)
     with broker() as running, blocking.connect(running.url) as connection:
         yield Service(running.url, connection.channel(), name)
 

@@ -84,7 +84,7 @@ async def test_global_counters_match_the_traffic(autojump_clock) -> None:
             await channel.declare_queue("q")
             for _ in range(5):
                 await channel.publish(b"", "q")
-            await channel.publish(b"", "nope")
+            await channel.publish(b"", "nope", mandatory=False)
             with pytest.raises(Unroutable):
                 await channel.publish(b"", "nope", mandatory=True)
             await channel.get("q", no_ack=True)
@@ -153,7 +153,7 @@ async def test_a_closed_channel_does_not_count_as_a_publisher(autojump_clock) ->
     async with managed() as here, connect(here.cluster.url) as connection:
         for _ in range(3):
             async with connection.channel() as channel:
-                await channel.publish(b"", "nope")
+                await channel.publish(b"", "nope", mandatory=False)
         seen = await scraped(here.api)
 
     assert 0 == seen["rabbitmq_global_publishers"]

@@ -450,7 +450,7 @@ def free_bytes(backend, url, monkeypatch):
             channel.publish(bytes(200_000), "tasks")
         with patch.object(MemoryDisk, "free_bytes", return_value=0) as free_bytes:
             while not connection.blocked:
-                channel.publish_soon(b"", "nowhere")
+                channel.publish_soon(b"", "nowhere", mandatory=False)
                 time.sleep(0.05)
             yield free_bytes
             free_bytes.return_value = 1 << 40

@@ -225,7 +225,7 @@ async def test_the_node_exports_sampled_messages_again_after_a_collector_failed(
         await until(lambda: "dropping spans" in caplog.text)
         await channel.publish(b"", "q", properties=context("2", "00"))
         await channel.publish(b"", "q", properties=context("x", "01"))
-        await channel.publish(b"", "nowhere", properties=context("3", "03"))
+        await channel.publish(b"", "nowhere", properties=context("3", "03"), mandatory=False)
         await until(lambda: spans)
         timeline = await here.api.get("/api/trace/m")
 
