@@ -30,7 +30,6 @@ class Capabilities:
     # A program may ask for an extension by the name under which the broker announces it.
     confirmed_acks = key_watches = outcomes = owners = publisher_deduplication = _has_extension
     quick_heartbeats = resumable_consumers = stream_keys = system_queues = _has_extension
-    revocations = _has_extension
 
 
 def read_capabilities(server_properties: Mapping[str, object]) -> Capabilities:

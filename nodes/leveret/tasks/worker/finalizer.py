@@ -20,6 +20,7 @@ from leveret.client import (
 )
 from leveret.client.errors import is_permanent
 from leveret.client.tracing import extracted
+from leveret.common.backoff import Backoff
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.lifetimes import DUE_HEADER, keep_header
@@ -446,7 +447,7 @@ class TaskFinalizer:
             ClientError: publishing failed for another reason.
             RequeueMessage: the worker began to shut down first.
         """
-        wait_s = RETRY_DELAY_S
+        delays = Backoff(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
         waited_s = 0.0
         while True:
             unsent = batch.messages  # an error leaves only one chunk in the batch
@@ -475,9 +476,9 @@ class TaskFinalizer:
                 return
             if context is not None:
                 context.close()  # a full queue may need the task's slot to drain
+            wait_s = delays.next()
             await self._held_messages.hold_for(wait_s)
             waited_s += wait_s
-            wait_s = min(2 * wait_s, RETRY_DELAY_MAX_S)
             if waited_s > REPLY_RETRY_TIMEOUT_S:
                 batch.messages = [one for one in batch.messages if not _is_reply_queue_result(one)]
 

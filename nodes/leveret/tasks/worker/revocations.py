@@ -85,7 +85,7 @@ class StoredRevocations:
     @property
     def is_supported(self) -> bool:
         """Whether the broker stores revocations. RabbitMQ doesn't."""
-        return self._transport.connection.capabilities.revocations
+        return self._transport.connection.capabilities.is_leveret
 
     # Checking calls
 

@@ -24,6 +24,7 @@ from outcome import Error, Outcome, Value
 
 from leveret.amqp import spec
 from leveret.client import ClientError, outcomes
+from leveret.common.backoff import doubled
 from leveret.task_protocol.histories import records, retention
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.names import RESULT_STREAM
@@ -783,13 +784,12 @@ class WorkflowActivation:
 
     def _recheck_delay_s(self, error: BaseException, count: int) -> float:
         if not isinstance(error, WorkerLostError):
-            exponent = min(count, 16)  # far beyond the maximum, but keeps the power small
-            return float(min(2**exponent, RECHECK_DELAY_MAX_S))
+            return doubled(1, RECHECK_DELAY_MAX_S, count)
         # All runs in a worker die together with the run that crashed it, so retry each run at a
         # different time.
         spread = 1 + zlib.crc32(self._history_queue.encode()) / 2**32  # from 1 to 2
         doublings = min(count + len(self._history.recent_pauses), CRASH_BACKOFF_DOUBLINGS_MAX)
-        return float(RECHECK_DELAY_MAX_S * 2**doublings * spread)
+        return doubled(RECHECK_DELAY_MAX_S, float("inf"), doublings) * spread
 
     async def _handle_missing_start(self) -> list[DeliveredRecord]:
         """Handle a history that has no start record, which may still be on its way.

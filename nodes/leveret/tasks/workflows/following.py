@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from leveret.client.loops import current_loop
+from leveret.common.backoff import doubled
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
@@ -125,7 +126,7 @@ class RunStates:
 
     def _on_report(self, report: TaskMeta | None) -> TaskMeta | None:
         if report is None:
-            self._silence_s = min(2 * self._silence_s, SILENCE_MAX_S)
+            self._silence_s = doubled(self._silence_s, SILENCE_MAX_S)
         if report is None or report.status == CHANGED:
             self._must_ask = True
             return None

@@ -323,7 +323,7 @@ def _make_request_record(kind: str, name: str, value: str) -> Record:
             f"the name of a signal, update or query must have 1 to {NAME_LENGTH_MAX} characters",
         )
     try:
-        body = value.removeprefix("\ufeff").strip().encode()
+        body = value.strip().encode()
         msgspec.json.decode(body)
     except (ValueError, RecursionError) as error:
         remedy = "a JSON string needs double quotes, for example '\"yes\"'"
