@@ -44,6 +44,7 @@ async def test_an_end_is_known_to_other_workers_whatever_their_clocks_say(
     app, runs, leveret_broker, autojump_clock, monkeypatch, ahead
 ):
     monkeypatch.setattr("leveret.task_protocol.clock.now", lambda: datetime.now(UTC) + ahead)
+    monkeypatch.setattr(call_planner, "number_calls", lambda *_: {})  # it refuses an ended ID
     note = app.tasks["note"]
     id_ = new_id()
     async with worker(app, leveret_broker.url, queues=["celery"]):

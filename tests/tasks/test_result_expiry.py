@@ -12,6 +12,7 @@ from leveret.task_protocol import clock, lifetimes
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, chord, group
+from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.endpoint.result_queue import stream_queue
@@ -201,9 +202,11 @@ async def test_a_chord_whose_tasks_were_purged_is_deleted_much_later(
 async def test_a_saved_group_and_a_waiting_call_outlast_result_expires(leveret_broker):
     app, nap = make_app(5)
     app.conf.update(broker_url=leveret_broker.url, task_track_called=True)
-    async with app.open():
+    async with app.open() as transport:
         results = await group(nap.s(0).set(countdown=1000)).send()
-        await trio.to_thread.run_sync(results.save)
+        saved = OutboxRow(app)  # `save` blocks, and the clock would jump while a thread does that
+        saved.run(results.save)
+        await transport.send(saved.batch)
         ids = results.id, results[0].id
         await trio.sleep(40)
         assert 2 == len(await stored(leveret_broker.url, *ids))
