@@ -86,6 +86,7 @@ def look():
 
 app.task(name="look")(look)
 app.task(name="look in a thread", pool="threads")(look)
+app.task(name="look in a process", pool="processes")(look)
 
 @app.task(name="fail")
 def fail():
@@ -141,6 +142,12 @@ def test_a_child_has_the_set_up_of_its_worker(paper_worker, tmp_path, pool):
     assert (tmp_path / f"closed-{child_pid}").exists()
     for name in ("probe", "metrics", "registered", "deregistered"):
         assert [f"{name}-{worker_pid}"] == [one.name for one in tmp_path.glob(f"{name}-*")]
+
+
+def test_a_child_of_the_gevent_pool_runs_the_hooks(paper_worker):
+    pytest.importorskip("gevent")
+    with paper_worker("-P", "gevent") as call:
+        assert STEPS == call("look")[1] == call("look in a process")[1]
 
 
 def test_an_errback_has_the_set_up_of_its_task(paper_worker, tmp_path):
