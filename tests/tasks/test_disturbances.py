@@ -316,3 +316,58 @@ async def test_each_call_starts_once(autojump_clock, processes, caplog, disturba
                     assert number == await result, kind
         async with connect(group.url) as connection, connection.channel() as channel:
             assert [None, None] == [await channel.get(queue) for queue in ("celery", "parcels")]
+
+
+@pytest.mark.parametrize(
+    "seed", [2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 22))]
+)
+@pytest.mark.slow
+async def test_a_leader_that_freezes_amid_retries_repeats_none(
+    seeded_scheduling, autojump_clock, processes, seed
+):
+    """A leader that returns must not apply its retries on top of those of its successor."""
+    rng = Random(seed)
+    starts = Counter()
+    gates = [trio.Event()]
+    call_count = 24
+    ended = set()
+
+    def make_app(url):
+        app = App("shop", broker=url, backend="rpc://", set_as_current=False)
+
+        @app.task(name="retried", shared=False, bind=True, max_retries=None)
+        async def retried(task, number):
+            starts[number, task.request.retries] += 1
+            if gates[-1].is_set():
+                ended.add(number)
+                return
+            if task.request.retries % 2 == 0:
+                await gates[-1].wait()
+                await pass_turns(rng.randrange(REPORT_TURNS))
+            raise task.retry(countdown=rng.choice([0, 0.1, 1.5]))
+
+        return app
+
+    async with cluster(3, settings=DEFAULT_TIMES, seed=seed) as group, AsyncExitStack() as stack:
+        for index, url in enumerate(group.urls):
+            options = {"concurrency": call_count, "hostname": f"{index}@shop"}
+            await stack.enter_async_context(worker(make_app(url), url, **options))
+        app = make_app(group.url)
+        await stack.enter_async_context(app.open())
+        for number in range(call_count):
+            await app.tasks["retried"].send(number)
+        for process in rng.sample(list(processes.values()), 3):
+            await trio.sleep(6)
+            gates.append(trio.Event())
+            gates[-2].set()
+            await pass_turns(rng.randrange(REPORT_TURNS))
+            process.pause()
+            try:
+                await trio.sleep(rng.choice([2, 4, QUIET_S]))
+            finally:
+                process.resume()
+        await trio.sleep(QUIET_S)
+        gates[-1].set()
+        await trio.sleep(QUIET_S)
+
+    assert ({1}, call_count) == (set(starts.values()), len(ended))

@@ -6,7 +6,14 @@ from itertools import pairwise
 import pytest
 import trio
 
-from leveret.client import AccessRefused, Message, MessageTooLarge, PreconditionFailed, connect
+from leveret.client import (
+    AccessRefused,
+    Message,
+    MessageTooLarge,
+    NotFound,
+    PreconditionFailed,
+    connect,
+)
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, chord, states
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
@@ -611,10 +618,10 @@ async def test_a_failed_publish_of_a_chained_task_causes_no_busy_retry_loop(
                 await (await (work.s() | work.si().set(queue="feeds")).send())
             assert 1 == len(runs)
 
-            # Somebody may make an exchange that is missing: the task is tried again, now and then.
-            await (work.s() | work.si().set(exchange="later", routing_key="x")).send()
+            with pytest.raises(NotFound):
+                await (await (work.s() | work.si().set(exchange="later", routing_key="x")).send())
             await trio.sleep(12)
-            assert 3 <= len(runs) <= 4
+            assert 2 == len(runs)
 
 
 async def test_a_worker_survives_adding_a_queue_with_an_exclusive_consumer(
