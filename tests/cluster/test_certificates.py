@@ -16,7 +16,7 @@ import trustme
 from leveret.cli.control_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.catalog_access import ChangeOutcome
-from leveret.node.members.founding import request_init
+from leveret.node.members.init_request import request_init
 from leveret.transport import CertificateAuthority, NodeId
 from tests.support import nodes
 from tests.support.cluster.ctl import data_of

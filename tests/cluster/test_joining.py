@@ -9,7 +9,7 @@ import pytest
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
-from leveret.node.members.founding import request_init
+from leveret.node.members.init_request import request_init
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.backlogs import drain, publish_some
 from tests.support.nodes import LeveretProcess, free_port

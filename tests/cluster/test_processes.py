@@ -13,7 +13,7 @@ from leveret.cli.control_client import call_node_blocking
 from leveret.cli.main import cli
 from leveret.cli.node_discovery import find_node
 from leveret.management.operations.replies import NodeStatus
-from leveret.node.members.founding import request_init
+from leveret.node.members.init_request import request_init
 from tests.cluster.conftest import Opener
 from tests.support.nodes import LeveretProcess, free_port, free_ports
 from tests.support.waiting import wait_until

@@ -20,7 +20,7 @@ from trio.testing import MockClock
 from chaos.simulation.disk import SimulatedDisk
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.configuration.sources import Flag, load_config
-from leveret.node.members.founding import INIT_FILE
+from leveret.node.members.init_request import INIT_FILE
 from leveret.node.members.membership import (
     JOIN_EXTENSION_MAX_S,
     JOIN_TIMEOUT_S,

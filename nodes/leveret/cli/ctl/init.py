@@ -12,7 +12,7 @@ from leveret.cli.ctl.target import CtlTarget, pass_target
 from leveret.cli.exits import DataUnusable, OperationFailed
 from leveret.cli.node_discovery import is_running
 from leveret.node.machine.folder import is_waiting_for_init
-from leveret.node.members.founding import request_init
+from leveret.node.members.init_request import request_init
 from leveret.node.members.membership import read_membership_at
 from leveret.storage import CorruptJournal
 

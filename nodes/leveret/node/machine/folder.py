@@ -6,7 +6,6 @@ import contextlib
 import fcntl
 import os
 import re
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -39,15 +38,6 @@ def is_waiting_for_init(folder: Path) -> bool:
         os.kill(int((folder / LOCK_FILE).read_text(encoding="ascii")), 0)
         return not (folder / "member").exists()
     return False
-
-
-def init_advice(folder: Path) -> str:
-    """Return the two ways to go on with a node that has no cluster."""
-    return (
-        "If the cluster is new, run this once: `leveret ctl cluster init --data-dir "
-        f"{shlex.quote(str(folder.absolute()))}`. If the cluster exists, and this node is new or "
-        "has lost its data, restart the node with --join and the address of a member"
-    )
 
 
 @contextlib.contextmanager

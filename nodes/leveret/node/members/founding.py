@@ -1,7 +1,6 @@
 """Makes a node that listens for peers found a cluster only when an operator has asked for it.
 
 With an empty folder, such a node can't tell whether the cluster is new or its own disk was lost.
-The request is a file in the data folder and not a setting, so it is lost together with the data.
 """
 
 from __future__ import annotations
@@ -13,24 +12,14 @@ from typing import Final
 
 import trio
 
-from leveret.node.machine.folder import init_advice
 from leveret.storage import Disk
+
+from .init_request import INIT_FILE, init_advice
 
 log = logging.getLogger(__name__)
 
-INIT_FILE: Final = "init"
 POLL_INTERVAL_S: Final = 0.1
 WAIT_LOG_INTERVAL_S: Final = 60.0
-
-
-def request_init(folder: Path) -> None:
-    """Let the node with this data folder found a cluster, now or at its next start.
-
-    Raises:
-        OSError: the folder can't be written.
-    """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    (folder / INIT_FILE).touch()
 
 
 async def wait_for_init(disk: Disk, folder: Path) -> None:
