@@ -713,6 +713,18 @@ def test_starting_sends_the_rows_left_behind_a_creator(app, shop, poolclass, has
 
 
 @on_sqlite
+def test_an_error_of_the_database_does_not_quote_a_call(shop):
+    with shop.north.begin() as connection:
+        connection.exec_driver_sql(f"DROP TABLE {shop.outbox.table.name}")
+    database = sqlalchemy_table.Database(shop.outbox.app, [], shop.north, shop.outbox.table, None)
+
+    with pytest.raises(Exception, match="no such table") as caught:
+        sqlalchemy_table.EngineTable(database).replace(Row(1, "card-4111"), lambda: None)
+
+    assert "card-4111" not in str(caught.value)
+
+
+@on_sqlite
 @pytest.mark.parametrize("suffix", ["-outbox-gate", "-outbox-changes"])
 def test_a_warning_names_a_side_file_that_cannot_be_used(shop, caplog, monkeypatch, suffix):
     path = shop.north.url.database + suffix
@@ -889,5 +901,5 @@ def test_the_files_beside_a_database_have_its_permissions(shop):
     shop.commit_one_of_two(Session(shop.north))
     shop.check()
     states = [path.stat() for path in database.parent.glob("north*")]
-    assert 4 == len(states)
+    assert 3 == len(states)
     assert 1 == len({(state.st_mode, state.st_uid, state.st_gid) for state in states})

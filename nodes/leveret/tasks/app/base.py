@@ -44,6 +44,7 @@ from leveret.tasks.config.limits import Limit, read_shared_limits
 from leveret.tasks.config.task_options import warn_about_dropped_options, warn_about_options
 from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import Control
+from leveret.tasks.endpoint import Endpoint
 from leveret.tasks.endpoint.unique_keys import key_text
 from leveret.tasks.events import Events
 from leveret.tasks.exceptions import NotRegistered
@@ -79,7 +80,6 @@ from leveret.tasks.workflows.options import Duration
 
 from .amqp import AMQP
 from .connections import Connections
-from .forwarders import Forwarders
 from .log import Logging
 
 P = ParamSpec("P")
@@ -160,7 +160,7 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
             raise NotRegistered(task_name)
 
 
-class App(Forwarders):
+class App(Endpoint):
     """An application: its tasks, its settings and its connection. `Celery` is another name.
 
     - `main`: the app's name, which also replaces `__main__` in the names of tasks.

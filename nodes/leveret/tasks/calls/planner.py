@@ -270,10 +270,7 @@ def add_message(
     defaults = call_defaults(app, call.task)
     if (is_tracked := options.get("track_called")) is None:
         is_tracked = defaults.is_tracked
-    if app._has_own_outgoing:
-        outgoing = app.outgoing(call, chain=next_steps)
-    else:
-        outgoing = app._sender.message_for(call, next_steps, defaults)
+    outgoing = app._sender.message_for(call, next_steps, defaults)
     if options.get("reply_to") and is_tracked:
         eta = (outgoing.properties.headers or {}).get("eta")
         batch.messages.append(pending_state_message(call, app.conf, eta))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from sqlalchemy import URL, ColumnElement, Connection, Engine, Table, event, inspect
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.exc import SQLAlchemyError, StatementError
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool, QueuePool, StaticPool
 from sqlalchemy.util import await_only
@@ -242,7 +242,7 @@ class EngineTable:
         return (columns.id == row.id) & (columns.call == row.text) & columns.error.is_(None)
 
     def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
-        with self._transaction() as connection:
+        with _hidden_parameters(), self._transaction() as connection:
             claimed = connection.execute(self._table.delete().where(self._matches(row)))
             if claimed.rowcount and (columns := change()):
                 connection.execute(self._table.insert().values(id=row.id, **columns))
@@ -250,6 +250,16 @@ class EngineTable:
     def require_fit(self, text: str) -> None:
         if self._connection is not None:
             self._database.require_fit(self._connection, text, copies=1)
+
+
+@contextmanager
+def _hidden_parameters() -> Generator[None]:
+    """Keep a row's text, and so its call's arguments, out of an error that will be logged."""
+    try:
+        yield
+    except StatementError as error:
+        error.hide_parameters = True
+        raise
 
 
 def _is_in_memory(url: URL) -> bool:
@@ -334,7 +344,8 @@ class SessionTable(EngineTable):
 
     def _update(self, row: Row, columns: Columns) -> bool:
         update = self._table.update().where(self._matches(row)).values(columns)
-        updated = self._begin().execute(update, execution_options=self._database.options)
+        with _hidden_parameters():
+            updated = self._begin().execute(update, execution_options=self._database.options)
         return bool(updated.rowcount)
 
     def _begin(self) -> Connection:
