@@ -51,7 +51,7 @@ class _Move:
 
 @dataclass
 class _Line:
-    """The calls of one queue that wait to be moved. Whoever has the lock moves them all."""
+    """The calls of one queue that wait to be moved. The lock's holder moves them all."""
 
     moves: list[_Move] = field(default_factory=list)
     lock: trio.Lock = field(default_factory=trio.Lock)
