@@ -194,3 +194,23 @@ async def test_a_handler_whose_class_cannot_be_found_is_refused(leveret_broker):
         Consumer(connection, "orders", plain)
         with pytest.raises(Misuse, match="'Order' of the handler's parameter 'order'"):
             Consumer(connection, "orders", typed)
+
+
+async def test_attempts_are_counted_although_the_headers_have_no_room(
+    leveret_broker, autojump_clock
+):
+    async def handle(value, message):
+        attempts.append(message.headers.get("x-leveret-attempts", 0))
+        if len(attempts) == 3:
+            consumer.stop()
+        else:
+            raise ConnectionError
+
+    attempts = []
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        await channel.declare_queue("hares")
+        await channel.publish(b"", "hares", headers={"context": "x" * 131_025})
+        consumer = Consumer(connection, "hares", handle)
+        await consumer.run()
+
+    assert [0, 1, 2] == attempts

@@ -1,13 +1,16 @@
 """A call that reaches no queue, or doesn't fit into a frame, fails with an error."""
 
+import re
+from contextlib import suppress
+
 import pytest
 import trio
 from sqlalchemy import MetaData, create_engine, text
 from sqlalchemy.orm import Session
 
-from leveret.client import connect
+from leveret.client import MessageTooLarge, connect
 from leveret.tasks import Exchange, Queue, chord, group
-from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.exceptions import MaxRetriesExceededError, OperationalError
 from leveret.tasks.routing import Broadcast
 from leveret.tasks.sqlalchemy import Outbox
 
@@ -162,3 +165,33 @@ async def test_an_outbox_keeps_the_call_until_it_has_a_route(
     engine.dispose()
 
     assert 1 == runs.count(("late",))
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize("room", [0, 100])
+@pytest.mark.parametrize("ending", ["return", "fail", "retry", "changed retry", "countdown"])
+async def test_a_call_with_barely_fitting_headers_ends(
+    app, leveret_worker, echo, caplog, ending, room
+):
+    @app.task(bind=True, max_retries=1)
+    async def work(self, value):
+        if "retry" in ending:
+            raise self.retry(args=[ending == "retry" and value], countdown=1)
+        if ending == "fail":
+            raise KeyError("own")
+
+    def call(size):
+        countdown = 5 if ending == "countdown" else None
+        return work.s(1).set(headers={"context": "x" * size}, countdown=countdown).send()
+
+    async with leveret_worker(app):
+        with pytest.raises(OperationalError) as refusal:
+            await call(200_000)
+        size, size_max = map(int, re.findall(r"\d{6}", str(refusal.value)))
+        result = await call(200_000 - (size - size_max) - room)
+        with trio.fail_after(600), suppress(KeyError, MaxRetriesExceededError, MessageTooLarge):
+            await result
+        assert [1] == list(await (await echo.send(1)))
+        await trio.sleep(120)
+
+    assert "connection to" not in caplog.text

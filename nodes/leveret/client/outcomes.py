@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from leveret.amqp import Properties
-from leveret.amqp.editing import ATTEMPTS_HEADER
+from leveret.amqp.editing import ATTEMPTS_HEADER, HEADER_BYTES_MAX
 from leveret.task_protocol import clock
 from leveret.task_protocol import outcomes as wire
 from leveret.task_protocol.failures import FAILURE_HEADER, TEMPORARY_QUEUES, failed_queue_name
@@ -31,6 +31,8 @@ from .errors import AccessRefused, ClientError, ConnectionLost, is_transient
 
 TEXT_LENGTH_MAX: Final = 500
 TRACEBACK_LENGTH_MAX: Final = 3_000
+_RETRY_HEADERS_BYTES: Final = 1_024
+"""Room for the headers that the broker adds to a retry."""
 
 
 class Attempt(NamedTuple):
@@ -89,6 +91,8 @@ async def retry(
 
     Return False if the broker can't do that. The caller then still holds the message.
     """
+    if attempt is not None and len(message.header) > HEADER_BYTES_MAX - _RETRY_HEADERS_BYTES:
+        return False  # The broker would leave out the count, so the attempts would never end.
     request = OutcomeRequest(
         message.delivery_tag,
         "retry",
