@@ -254,7 +254,7 @@ def test_a_group_raises_a_failure_without_waiting_for_slow_members(online, add):
 
 
 def test_revoking_a_finished_task_of_another_process_keeps_its_result(online):
-    online.keep_result("of-another-process", "hare")
+    online._results.store("of-another-process", "hare")
     with App(broker=online.conf.broker_url, backend="rpc://", set_as_current=False) as other:
         other.control.revoke("of-another-process")
 

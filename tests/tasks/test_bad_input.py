@@ -143,7 +143,7 @@ async def test_caller_gets_the_error_for_an_unreadable_message(
         properties = Properties(
             headers={"task": "add", "id": result.id},
             content_type=content_type,
-            reply_to=app.reply_to(),
+            reply_to=app._results.reply_to(),
         )
         future = app._results.cache.when_ready(result.id)
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:

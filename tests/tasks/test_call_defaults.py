@@ -2,11 +2,9 @@
 
 from itertools import cycle
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
-from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import Task
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 
@@ -16,7 +14,7 @@ def sent(app, monkeypatch):
     """The messages that reach the transport."""
     messages = []
     monkeypatch.setattr(BlockingTransport, "send", lambda _, batch: messages.extend(batch.messages))
-    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
     return messages
 
 
@@ -65,18 +63,3 @@ def test_each_call_reads_a_property_of_its_task_once(app, sent):
         ping.delay()
 
     assert ["left", "left", "right", "right"] == sorted(one.routing_key for one in sent)
-
-
-def test_results_go_through_the_methods_that_a_program_has_replaced(app, sent):
-    app.look_up = lambda id_, *_, **__: TaskMeta(id_, "PROGRESS")
-    app.keep_result = Mock()
-    app.forget_result = Mock()
-
-    result = app.send_task("add")
-    app.backend.store_result(result.id, 4, "SUCCESS")
-    result.forget()
-
-    assert "replies" == sent[0].properties.reply_to
-    assert "PROGRESS" == result.state
-    app.keep_result.assert_called_once_with(result.id, 4, "SUCCESS", None)
-    app.forget_result.assert_called_once_with(result.id)

@@ -129,7 +129,9 @@ def stalled_app(monkeypatch):
         may_fail.set()
 
 
-@pytest.mark.parametrize("set_up", [App.reply_to, lambda app: app._transports.blocking.channel()])
+@pytest.mark.parametrize(
+    "set_up", [lambda app: app._results.reply_to(), lambda app: app._transports.blocking.channel()]
+)
 def test_the_wait_for_another_threads_set_up_counts(monkeypatch, set_up):
     with stalled_app(monkeypatch) as (app, limits):
         app.conf.task_publish_timeout = 0.01
@@ -144,7 +146,7 @@ def test_the_wait_for_another_threads_set_up_counts(monkeypatch, set_up):
 def test_a_forked_child_does_not_wait_for_a_request_that_its_parent_has_left(monkeypatch):
     with stalled_app(monkeypatch) as (app, limits):
         with pytest.raises(BrokerTimeout):
-            Deadline(0, min_s=0).run(app.reply_to)
+            Deadline(0, min_s=0).run(app._results.reply_to)
         limits.get(timeout=60)
         if not (child := os.fork()):
             try:

@@ -365,3 +365,42 @@ def test_a_row_of_a_cut_off_worker_does_not_decide_the_end(
             result.get(50, propagate=False)
             print(result.state)
     """)
+
+
+def test_a_row_yields_to_a_later_call_and_to_a_cancel(project, monkeypatch):
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "django-db")
+    project.define(APP, "echo = app.task(name='echo')(lambda value: value)")
+    project.start("worker", "-P", "threads")
+    first = "print(echo.apply_async([1], task_id='order').get(50))"
+    second = "print(echo.apply_async([2], task_id='order').get(50))"
+    third = "echo.apply_async([3], task_id='order', countdown=3600)"
+
+    assert [["1"], ["2"], []] == [project.call(code) for code in (first, second, third)]
+    assert ["PENDING", "2", "SUCCESS", "REVOKED"] == project.call("""
+        import uuid
+        print(app.AsyncResult("order").state, TaskResult.objects.get(task_id="order").result)
+        id_ = str(uuid.uuid4())
+        columns = {"content_type": "application/json", "meta": '{"in_doubt_until": 1}'}
+        TaskResult.objects.create(task_id=id_, status="SUCCESS", **columns)
+        print(app.AsyncResult(id_).state)
+        app.control.revoke(id_)
+        print(app.AsyncResult(id_).state)
+    """)
+
+
+def test_the_cleanup_spares_the_rows_of_running_calls(project, monkeypatch):
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "django-db")
+
+    assert ["running"] == project.call("""
+        from datetime import timedelta
+        from django.utils import timezone
+        from leveret.tasks.django.worker import enable_result_tables
+        rows = ("running", "STARTED", 2), ("done", "SUCCESS", 2), ("lost", "STARTED", 40)
+        for id_, status, days in rows:
+            TaskResult.objects.create(task_id=id_, status=status)
+            row = TaskResult.objects.filter(task_id=id_)
+            row.update(date_done=timezone.now() - timedelta(days))
+        enable_result_tables(app)
+        app.backend.cleanup()
+        print(*TaskResult.objects.values_list("task_id", flat=True))
+    """)

@@ -164,12 +164,12 @@ async def test_closing_the_app_ends_its_followers(app, leveret_broker, autojump_
 def test_a_thread_follows_with_a_plain_loop(monkeypatch, has_stream):
     monkeypatch.setattr(BlockingTransport, "supports_result_stream", has_stream)
     with blocking.broker() as running, another_process(running.url) as app:
-        app.keep_result("job", 0, "PROGRESS")
+        app._results.store("job", 0, "PROGRESS")
         infos = []
         for update in app.AsyncResult("job").follow(WITHIN_S):
             infos.append(update.info)
             if update.info == 0:
-                app.keep_result("job", 1)
+                app._results.store("job", 1)
         assert (0, 1) == (infos[0], infos[-1])
 
         waiting = app.AsyncResult("other").follow()
@@ -222,7 +222,7 @@ def test_then_calls_back_for_the_task_of_another_process():
     called = threading.Event()
     with blocking.broker() as running, another_process(running.url) as app:
         app.AsyncResult("job").then(lambda _: called.set())
-        app.keep_result("job", "hay")
+        app._results.store("job", "hay")
         assert called.wait(WITHIN_S)
 
 

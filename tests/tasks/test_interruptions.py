@@ -63,7 +63,7 @@ def test_results_arrive_after_an_interruption(url, is_first_use):
 
         def call():
             result = mail.delay()
-            app.keep_result(result.id, "sent")
+            app._results.store(result.id, "sent")
             assert "sent" == result.get(timeout=WITHIN_S)
 
         for point in itertools.count(0, 13 if is_first_use else 1):

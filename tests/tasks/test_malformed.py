@@ -54,7 +54,7 @@ async def test_sender_of_a_malformed_task_gets_a_result(farm, task, headers, emb
         headers={"task": task, "id": id_, **headers},
         content_type="application/json",
         correlation_id=id_,
-        reply_to=farm.reply_to(),
+        reply_to=farm._results.reply_to(),
     )
 
     await farm.channel.publish(

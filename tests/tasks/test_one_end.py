@@ -79,7 +79,7 @@ def publish(url: str, id_: str, history: str) -> None:
 @pytest.fixture(scope="module")
 def url():
     with broker() as running, another_process(running.url) as app:
-        app.reply_to()
+        app._results.reply_to()
         for id_, (history, _) in HISTORIES.items():
             publish(running.url, id_, history)
         yield running.url
@@ -121,7 +121,7 @@ def test_a_failure_that_was_read_needs_no_broker(monkeypatch):
     with ExitStack() as node:
         url = node.enter_context(broker()).url
         with another_process(url) as app:
-            app.reply_to()
+            app._results.reply_to()
             publish(url, "failed", "FAILURE:0")
             result = app.AsyncResult("failed")
             assert "FAILURE" == result.state

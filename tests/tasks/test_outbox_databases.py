@@ -151,7 +151,8 @@ BROKER = f"""
 
     def new_app(name, host):
         app = Celery(name, broker=f"amqp://{{host}}.invalid", set_as_current=False)
-        app.reply_to, app.sent, app.while_sending = lambda: "replies", [], lambda: None
+        app._results.reply_to = lambda: "replies"
+        app.sent, app.while_sending = [], lambda: None
         app._sender.publish = lambda batch: (
             app.while_sending(), app.sent.append(json.loads(batch.messages[0].body)[0][0])
         )

@@ -54,7 +54,7 @@ def test_a_result_that_cannot_be_read_is_skipped(leveret_blocking_broker, body, 
     app = App("farm", broker=leveret_blocking_broker.url, backend="rpc://", set_as_current=False)
     id_ = new_id()
     with app, app.connection() as channel:
-        app.reply_to()
+        app._results.reply_to()
         headers = {"x-stream-filter-value": id_, **headers}
         properties = Properties(
             correlation_id=id_, content_type="application/json", headers=headers

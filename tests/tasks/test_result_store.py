@@ -36,9 +36,9 @@ def stored_ids(url: str) -> list[str]:
 
 def test_a_forgotten_result_is_gone_for_everybody_and_its_id_can_be_used_again(url):
     with another_process(url) as one, another_process(url) as two:
-        one.keep_result("order-7", {"done": 1}, "PROGRESS")
-        one.keep_result("order-7", "hay")
-        one.keep_result("order-8", "oats")
+        one._results.store("order-7", {"done": 1}, "PROGRESS")
+        one._results.store("order-7", "hay")
+        one._results.store("order-8", "oats")
         assert ["PROGRESS", "SUCCESS"] == [state for state, _ in one.AsyncResult("order-7").history]
 
         one.AsyncResult("order-7").forget()
@@ -46,7 +46,7 @@ def test_a_forgotten_result_is_gone_for_everybody_and_its_id_can_be_used_again(u
         assert [states.PENDING] * 2 == [app.AsyncResult("order-7").state for app in (one, two)]
         assert "order-7" not in stored_ids(url)
         assert "oats" == two.AsyncResult("order-8").get(10)
-        one.keep_result("order-7", "clover")
+        one._results.store("order-7", "clover")
         assert "clover" == two.AsyncResult("order-7").get(10)
 
 
@@ -71,7 +71,7 @@ def test_an_id_that_no_message_can_have_is_pending(id_):
 
 def test_a_lookup_writes_nothing_and_keeps_its_channel():
     with broker() as running, another_process(running.url) as app:
-        app.keep_result("order-7", "hay")
+        app._results.store("order-7", "hay")
         with app._transports.blocking.channel() as channel:
             before = channel.declare_queue(RESULT_STREAM, passive=True).message_count
             found = [app.AsyncResult(f"order-{number}").state for number in range(10)]
@@ -130,7 +130,7 @@ def test_a_large_result_is_cached_only_while_it_has_a_handle():
         assert page == kept.get(60)
         assert [kept.id] == list(app._results.cache._metas)
         assert not app._results.cache.may_have_missed(waiting.id)
-        assert page == app.AsyncResult(dropped).get(60) == app.look_up(dropped).result
+        assert page == app.AsyncResult(dropped).get(60) == app._results.look_up(dropped).result
         del kept
         gc.collect()
         assert [] == list(app._results.cache._metas)
@@ -171,7 +171,7 @@ def test_many_results_are_awaited_without_an_open_block(url):
 
     async def main():
         waits = asyncio.gather(*map(app.AsyncResult, ids[1:]))
-        await asyncio.to_thread(app.keep_result, ids[0], ids[0])
+        await asyncio.to_thread(app._results.store, ids[0], ids[0])
         first = await app.AsyncResult(ids[0])
         await store_results(url, ids)
         return [first, *await waits]
@@ -193,7 +193,7 @@ def test_a_poll_reads_as_much_after_many_states_as_after_a_few(monkeypatch):
         for total in 10, 100:
             result = two.AsyncResult(uuid4())
             for done in range(1, total + 1):
-                one.keep_result(result.id, done, "PROGRESS")
+                one._results.store(result.id, done, "PROGRESS")
             read.clear()
             assert total == result.info
             counts.append(len(read))

@@ -142,7 +142,7 @@ def test_an_unknown_attribute_of_a_result_raises_attribute_error(app):
 async def test_a_result_message_says_which_task_ran_where_and_how_long(app, leveret_worker):
     stored = trio.Event()
     told = {}
-    take_reply = app.take_reply
+    take_reply = app._results.take_reply
 
     def take(reply):
         if "told-task" in reply.headers:  # and no answer before it is stored
@@ -154,7 +154,7 @@ async def test_a_result_message_says_which_task_ran_where_and_how_long(app, leve
     async def work():
         return 1
 
-    app.take_reply = take
+    app._results.take_reply = take
     async with leveret_worker(app, hostname="w1@field"):
         await (await work.send())
         await stored.wait()

@@ -135,7 +135,7 @@ def test_a_generated_id_is_refused_after_its_end_until_it_is_forgotten(bill, amo
 
 def test_another_process_is_refused_too(reader):
     id_ = str(uuid4())
-    reader.keep_result(id_, 10)
+    reader._results.store(id_, 10)
 
     with pytest.raises(ValueError, match="was generated"):
         reader.send_task("bill", (20,), task_id=id_)

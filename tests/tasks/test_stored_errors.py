@@ -274,7 +274,7 @@ async def test_follow_ups_that_are_too_large_after_a_failure_all_get_an_end(
     async with leveret_worker(app):
         first = fail.s("long" * 2_000)
         last = note.si("last")
-        large = note.si("long" * 2_000) | note.si("after it").set(reply_to=app.reply_to())
+        large = note.si("long" * 2_000) | note.si("after it").set(reply_to=app._results.reply_to())
         unsent = large.freeze()
         for errback in note.si("small"), large:
             (first if shape == "chain" else last).link_error(errback)

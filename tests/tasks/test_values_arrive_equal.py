@@ -80,7 +80,7 @@ def as_direct_reply(annotation, value, serializer):
 def as_result(annotation, value, serializer, select=lambda properties: properties):
     task = echo_task(annotation, serializer)
     sent = state_message(TaskMeta("1", "SUCCESS", value), "results", "1", serializer)
-    task.app.take_reply(delivery(select(sent.properties), sent.body))
+    task.app._results.take_reply(delivery(select(sent.properties), sent.body))
     return task.AsyncResult("1").get()
 
 

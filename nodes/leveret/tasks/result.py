@@ -54,9 +54,9 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 DEFAULT_INTERVAL_S: Final = 0.5
 """The default number of seconds between calls of the `on_interval` callback of `get`."""
-OWN_CONSUMER_S: Final = 0.2
-"""How long `get` waits on the consumer of its look-up, before it joins the process's watch.
-Starting a watch takes more round trips."""
+OWN_WATCH_S: Final = 0.2
+"""How long `get` waits on the watch of its look-up, before it joins the process's shared one.
+Starting that takes more round trips."""
 
 
 class AsyncResult(ResultBase, Generic[T]):
@@ -114,7 +114,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     @property
     def _meta(self) -> TaskMeta:
-        meta = finishing_task_meta(self.id) or self.app.look_up(self.id, is_poll=True)
+        meta = finishing_task_meta(self.id) or self.app._results.look_up(self.id, is_poll=True)
         if meta.is_unreadable:
             raise meta.result
         return meta
@@ -144,7 +144,7 @@ class AsyncResult(ResultBase, Generic[T]):
     @property
     def history(self) -> list[tuple[str, datetime]]:
         """The states that the task has gone through, each with its time."""
-        return (finishing_task_meta(self.id) or self.app.look_up(self.id)).history.copy()
+        return (finishing_task_meta(self.id) or self.app._results.look_up(self.id)).history.copy()
 
     def ready(self) -> bool:
         """Return whether the task has finished."""
@@ -247,15 +247,15 @@ class AsyncResult(ResultBase, Generic[T]):
         try:
             look_up_s = math.inf if timeout is None else timeout
             # `on_message` and Django's tables need the caller's own thread.
-            if on_message is not None or look_up_s <= OWN_CONSUMER_S or self.app._results.tables:
-                self.app.look_up(self.id, look_up_s, deadline=Deadline(timeout))
+            if on_message is not None or look_up_s <= OWN_WATCH_S or self.app._results.tables:
+                self.app._results.watch_in_thread(self.id, look_up_s, Deadline(timeout))
             elif not self.app._results.is_pushed(self.id):
-                self.app.look_up(self.id, OWN_CONSUMER_S, deadline=Deadline(timeout))
+                self.app._results.watch_in_thread(self.id, OWN_WATCH_S, Deadline(timeout))
                 if not future.done():
                     stop_watching = self.app._results.watch(self.id, blocks=True)
             if (
                 self.app._results.cache.was_evicted(self.id)
-                and self.app.reply_to() != RESULT_STREAM
+                and self.app._results.reply_to() != RESULT_STREAM
             ):
                 raise discarded_error(self.id)
             while on_interval is not None and not future.done() and time.monotonic() < deadline:
@@ -367,7 +367,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     def forget(self) -> None:
         """Delete this result and its parents, from the broker and from the process's memory."""
-        self.app.forget_result(self.id)
+        self.app._results.forget(self.id)
         if self.parent is not None:
             self.parent.forget()
 

@@ -374,7 +374,7 @@ class Task(RunnableTask[P, R, T]):
         if task_id is None or task_id == self.request.id:
             super().update_state(None, state, meta, **more)
         else:
-            self.app.keep_result(task_id, meta, state or "PROGRESS")
+            self.app._results.store(task_id, meta, state or "PROGRESS")
 
     def signature_from_request(
         self,

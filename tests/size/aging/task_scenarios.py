@@ -87,10 +87,10 @@ def results(site):
     name = site.new_name()
     with suppress(exceptions.TimeoutError):
         app.AsyncResult(site.new_name()).get(timeout=0.002)
-    app.keep_result(name, 1)
-    assert 1 == app.look_up(name).result
+    app._results.store(name, 1)
+    assert 1 == app._results.look_up(name).result
     assert app.AsyncResult(name).exists()
-    app.forget_result(name)
+    app._results.forget(name)
     sent = group(app.tasks["echo"].s(1)).apply_async()
     sent.save()
     saved = GroupResult.restore(sent.id, app=app)

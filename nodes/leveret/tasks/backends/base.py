@@ -136,7 +136,7 @@ class Backend:
         self, task_id: str, result: Any, state: str, traceback: Any = None, **unused: Any
     ) -> Any:
         check_unused("Backend._store_result", unused, "request")
-        self.app.keep_result(task_id, result, state, traceback)
+        self.app._results.store(task_id, result, state, traceback)
         return result
 
     def mark_as_started(self, task_id: str | UUID, **meta: Any) -> Any:
@@ -216,7 +216,7 @@ class Backend:
         return self._get_task_meta_for(id_text(task_id))
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
-        found = self.app.look_up(task_id, is_poll=True)
+        found = self.app._results.look_up(task_id, is_poll=True)
         return self.meta_from_decoded({**found.to_wire(), "date_done": found.date_done})
 
     def get_state(self, task_id: str | UUID) -> str:
@@ -242,7 +242,7 @@ class Backend:
         self._forget(id_text(task_id))
 
     def _forget(self, task_id: str) -> None:
-        self.app.forget_result(task_id)
+        self.app._results.forget(task_id)
 
     # Groups
 
@@ -251,7 +251,7 @@ class Backend:
         return self._save_group(id_text(group_id), result)
 
     def _save_group(self, group_id: str, result: Any) -> Any:
-        self.app.keep_result(group_id, None if result is None else result.as_tuple(), SAVED)
+        self.app._results.store(group_id, None if result is None else result.as_tuple(), SAVED)
         return result
 
     def restore_group(self, group_id: str | UUID, **unused: object) -> Any:
@@ -262,7 +262,7 @@ class Backend:
     def _restore_group(self, group_id: str) -> dict[str, Any] | None:
         tables = self.app._results.tables
         found = tables and tables.saved_group(self.app.conf, group_id)
-        found = found or self.app.look_up(group_id).result
+        found = found or self.app._results.look_up(group_id).result
         is_group = isinstance(found, list | tuple)
         return {"result": result_from_tuple(found, self.app)} if is_group else None
 
@@ -277,16 +277,16 @@ class Backend:
 
     def set(self, key: str | bytes, value: str | bytes) -> None:
         """Store a text under `key`, for as long as results are kept."""
-        self.app.keep_result(bytes_to_str(key), bytes_to_str(value), SAVED)
+        self.app._results.store(bytes_to_str(key), bytes_to_str(value), SAVED)
 
     def get(self, key: str | bytes) -> Any:
         """Return the bytes that `set` stored, or None."""
-        found = self.app.look_up(bytes_to_str(key)).result
+        found = self.app._results.look_up(bytes_to_str(key)).result
         return found.encode() if isinstance(found, str) else None
 
     def delete(self, key: str | bytes) -> None:
         """Delete what `set` stored."""
-        self.app.keep_result(bytes_to_str(key), None, SAVED)
+        self.app._results.store(bytes_to_str(key), None, SAVED)
 
     def cleanup(self) -> None:
         """Remove expired results from external stores. The broker expires its own results."""

@@ -648,7 +648,7 @@ class Beat:
         )
         if registered_task := self.app.tasks.find(entry.task):
             call.options.setdefault("ignore_result", registered_task.ignores_result(self.app.conf))
-        if self.app.has_results and self.app.reply_to() == RESULT_STREAM:
+        if self.app.has_results and self.app._results.reply_to() == RESULT_STREAM:
             # Workers look up the stored result to detect a redelivered task.
             call.options.setdefault("reply_to", RESULT_STREAM)
         batch = OutgoingBatch()

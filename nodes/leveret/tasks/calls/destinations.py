@@ -71,7 +71,7 @@ class Destination:
 
     def reply_to(self, app: App, call: Signature) -> str | None:
         """Return the address for the results of a call's tasks that have none."""
-        return app.reply_to()
+        return app._results.reply_to()
 
     def skips_override(self, task: RunnableTask[..., Any, Any]) -> bool:
         """Return whether a task's own `apply_async` must not run yet."""
@@ -110,7 +110,7 @@ class Capture(Destination):
 
     def reply_to(self, app: App, call: Signature) -> str | None:
         # A worker's child needs no connection for a follow-up, which has its address already.
-        return None if call.is_through and "reply_to" in call.options else app.reply_to()
+        return None if call.is_through and "reply_to" in call.options else app._results.reply_to()
 
     def skips_override(self, task: RunnableTask[..., Any, Any]) -> bool:
         return self._outer.skips_override(task)

@@ -140,7 +140,9 @@ class DynamicSchedule:
         `get` raises TimeoutError if no scheduler is running, by default after 30 seconds.
         """
         id_ = new_id()
-        self._publish({"ask": id_, "reply_to": self._app.reply_to()}, expiration=str(QUERY_TTL_MS))
+        self._publish(
+            {"ask": id_, "reply_to": self._app._results.reply_to()}, expiration=str(QUERY_TTL_MS)
+        )
         return _SchedulerAnswer(id_, app=self._app)
 
     def _publish(self, payload: Mapping[str, Any], *, expiration: str | None = None) -> None:

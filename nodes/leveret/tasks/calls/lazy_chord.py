@@ -69,7 +69,7 @@ def send_lazy_chord(
 ) -> AnyResult:
     """Send a chord while its header is being generated, and return its result."""
     options = check_call_options(app, options)
-    reply_to = None if options.get("ignore_result") else app.reply_to()
+    reply_to = None if options.get("ignore_result") else app._results.reply_to()
     if (parent := BROKER.parent()) is not None:
         options |= inherited_options(app, parent, options)
     body = deepcopy(body)

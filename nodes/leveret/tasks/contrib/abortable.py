@@ -36,7 +36,7 @@ class AbortableAsyncResult(AsyncResult[T]):
         Raises:
             ImproperlyConfigured: the app has no result backend to carry the request.
         """
-        self.app.keep_result(self.id, None, ABORTED)
+        self.app._results.store(self.id, None, ABORTED)
 
 
 class AbortableTask(Task[P, R, T]):

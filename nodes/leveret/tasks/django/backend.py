@@ -196,7 +196,7 @@ class LeveretBackend(BaseTaskBackend):
             TaskResultDoesNotExist: the ID is unknown.
         """
         result_id = id_text(result_id)
-        meta = self.app.look_up(result_id)
+        meta = self.app._results.look_up(result_id)
         if not meta.history and outbox.is_installed():
             waiting = outbox.find_pending_call(self.app, result_id)
             if waiting is not None:

@@ -9,20 +9,13 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from types import TracebackType
 from typing import Self
-from uuid import UUID
 
 from leveret.client import connect
-from leveret.client.core.message import BaseMessage
-from leveret.task_protocol.ids import id_text
-from leveret.task_protocol.results import TaskMeta
-from leveret.tasks import states
 from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.routing import Routes
 
 from .async_transport import AsyncTransport, Connect
-from .deadlines import NO_DEADLINE, Deadline
 from .loop_transport import LoopTransport
-from .result_cache import ResultCache
 from .results import Results
 from .transports import Transports
 from .urls import add_url_parameters, configured_urls
@@ -124,47 +117,3 @@ class Endpoint:
                 await self._results.receive_in_loop(transport)
                 with self._transports.using(transport):
                     yield transport.inner
-
-    # Leveret calls these through the app, because a subclass or a test may replace them.
-
-    def reply_to(self) -> str | None:
-        """See `Results.reply_to`."""
-        return self._results.reply_to()
-
-    def result_destination(self, reply_to: str | None) -> str | None:
-        """See `Results.destination`."""
-        return self._results.destination(reply_to)
-
-    def take_reply(self, reply: BaseMessage, cache: ResultCache | None = None) -> None:
-        """See `Results.take_reply`."""
-        self._results.take_reply(reply, cache)
-
-    def look_up(
-        self,
-        task_id: str | UUID,
-        timeout: float | None = None,
-        *,
-        is_poll: bool = False,
-        deadline: Deadline = NO_DEADLINE,
-    ) -> TaskMeta:
-        """See `Results.look_up`. With `timeout`, wait that long for the task's end."""
-        if timeout is None:
-            return self._results.look_up(task_id, is_poll=is_poll)
-        task_id = id_text(task_id)
-        _pin = self._results.cache.pin(task_id)  # otherwise a large result isn't cached
-        self._results.watch_in_thread(task_id, timeout, deadline)
-        return self._results.cache.meta(task_id)
-
-    def keep_result(
-        self,
-        id_: str | UUID,
-        value: object,
-        state: str = states.SUCCESS,
-        traceback: str | None = None,
-    ) -> None:
-        """See `Results.store`."""
-        self._results.store(id_, value, state, traceback)
-
-    def forget_result(self, task_id: str | UUID) -> None:
-        """See `Results.forget`."""
-        self._results.forget(task_id)

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 from uuid import UUID
 
 from leveret.client.blocking.waits import run_within
@@ -62,23 +62,10 @@ def _table_reader(_pid: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(1, "leveret.tasks tables")
 
 
-class ResultsApp(AppSettings, Protocol):
-    """The app's methods that lead back to `Results`, unless a program has replaced them."""
-
-    def reply_to(self) -> str | None:
-        """See `Results.reply_to`."""
-
-    def take_reply(self, reply: BaseMessage, cache: ResultCache | None = None) -> None:
-        """See `Results.take_reply`."""
-
-    def look_up(self, task_id: str, *, is_poll: bool = False) -> TaskMeta:
-        """See `Results.look_up`."""
-
-
 class Results:
     """Reads, stores and deletes the results of an app. It is thread-safe."""
 
-    def __init__(self, app: ResultsApp, transports: Transports) -> None:
+    def __init__(self, app: AppSettings, transports: Transports) -> None:
         self.cache = ResultCache()
         self.withheld: Callable[[], OutgoingBatch | None] = lambda: None
         """Returns the batch that takes the broker's place, while a call is built for an outbox."""
@@ -113,13 +100,12 @@ class Results:
 
     def reply_to_within(self, deadline: Deadline) -> str | None:
         """Like `reply_to`, but raise `BrokerTimeout` at the deadline."""
-        reply_to = self._app.reply_to
-        return reply_to() if self._transports.result_queue() else deadline.run(reply_to)
+        return self.reply_to() if self._transports.result_queue() else deadline.run(self.reply_to)
 
     async def prepare_reply_to(self) -> None:
         """Start receiving results, so that `reply_to` won't block the caller's event loop."""
         if self.are_enabled and self._transports.result_queue() is None:
-            await run_in_thread(self._app.reply_to)
+            await run_in_thread(self.reply_to)
 
     def destination(self, reply_to: str | None) -> str | None:
         """Return the queue for the result of a task whose message names `reply_to`.
@@ -130,7 +116,7 @@ class Results:
             reply_to != RESULT_STREAM
             and is_shared_with_celery(self._app.conf.result_backend)
             and (reply_to is None or is_celery_address(reply_to))
-            and self._app.reply_to() == RESULT_STREAM
+            and self.reply_to() == RESULT_STREAM
         ):
             return RESULT_STREAM
         return reply_to
@@ -145,9 +131,7 @@ class Results:
             if (queue := transport.result_queues.get(os.getpid())) is None:
                 has_stream = transport.supports_result_stream
                 queue = choose_result_queue(self._app.conf, supports_result_stream=has_stream)
-                transport.consume_results(
-                    queue, self._app.take_reply, partial(self._on_lost, transport)
-                )
+                transport.consume_results(queue, self.take_reply, partial(self._on_lost, transport))
                 transport.result_queues[os.getpid()] = queue
             return queue.queue.name
 
@@ -157,9 +141,7 @@ class Results:
             return
         has_stream = transport.inner.connection.capabilities.is_leveret
         queue = choose_result_queue(self._app.conf, supports_result_stream=has_stream)
-        await transport.consume_results(
-            queue, self._app.take_reply, partial(self._on_lost, transport)
-        )
+        await transport.consume_results(queue, self.take_reply, partial(self._on_lost, transport))
         transport.result_queues[os.getpid()] = queue
         if has_stream:
             transport.start_operation(start_index)
@@ -223,7 +205,7 @@ class Results:
             return row  # not cached: the row may be edited or deleted
         if self.has_stale_end(task_id):
             self.refresh_end(task_id)
-        elif self._may_be_stored(task_id) and self._app.reply_to() == RESULT_STREAM:
+        elif self._may_be_stored(task_id) and self.reply_to() == RESULT_STREAM:
             _pin = self.cache.pin(task_id)  # otherwise a large result isn't cached
             stored = (
                 self._transports.blocking.poll([task_id]) if is_poll else self._read_all(task_id)
@@ -258,7 +240,7 @@ class Results:
     def _take_stored(self, task_id: str, stored: StoredMessages) -> TaskMeta:
         if not stored.is_partial:
             for reply in stored.states_of(task_id):
-                self._app.take_reply(reply)
+                self.take_reply(reply)
             return self.cache.meta(task_id)
         meta = self._decode_states(task_id, stored)
         meta.is_history_partial = True
@@ -272,27 +254,27 @@ class Results:
         read = partial(read_after, delay_s=delay_s, key=task_id)
         for reply in self._transports.blocking.run_on_idle_channel(read).states_of(task_id):
             if reply.offset not in offsets:
-                self._app.take_reply(reply)
+                self.take_reply(reply)
 
     def read_reports(self, task_id: str) -> list[TaskMeta]:
         """Read all that was reported of a task, also what a later run has replaced.
 
         Each `history` has only its own state and time.
         """
-        if not self.are_enabled or self._app.reply_to() != RESULT_STREAM:
+        if not self.are_enabled or self.reply_to() != RESULT_STREAM:
             return []
         stored = self._transports.for_thread().run_operation(partial(read_stored, keys=[task_id]))
         reports = []
         for reply in stored.by_key.get(task_id, ()):
             cache = ResultCache()
-            self._app.take_reply(reply, cache)
+            self.take_reply(reply, cache)
             reports.append(cache.meta(task_id))
         return [report for report in reports if report.history]
 
     def _decode_states(self, task_id: str, stored: StoredMessages) -> TaskMeta:
         cache = ResultCache()
         for reply in stored.states_of(task_id):
-            self._app.take_reply(reply, cache)
+            self.take_reply(reply, cache)
         return cache.meta(task_id)
 
     def has_stale_end(self, task_id: str) -> bool:
@@ -341,12 +323,12 @@ class Results:
             has_ended = self._take_stored(task_id, stored).is_ready
             while not has_ended and (wait_s := end_s - time.monotonic()) > 0:
                 if (reply := receive(wait_s)) is not None:
-                    self._app.take_reply(reply)
+                    self.take_reply(reply)
                     has_ended = self.cache.has_final_state(task_id)
 
     def watch(self, task_id: str, *, blocks: bool = False) -> Callable[[], None]:
         """Read a task's states into the cache, until the returned function is called."""
-        make_listener = partial(AwaitedTask, self.cache, self._app.take_reply)
+        make_listener = partial(AwaitedTask, self.cache, self.take_reply)
         _, stop_watching = self._join_watcher(task_id, make_listener, start=0, blocks=blocks)
         return stop_watching
 
@@ -386,7 +368,7 @@ class Results:
         self, transport: Transport, watcher: ResultWatcher[Any], *, has_stream: bool
     ) -> Future[None]:
         async def read() -> None:
-            if has_stream or self._app.reply_to() == RESULT_STREAM:
+            if has_stream or self.reply_to() == RESULT_STREAM:
                 await transport.run_watch(watcher)
             else:
                 watcher.on_no_stream()
@@ -414,7 +396,7 @@ class Results:
         number = row.call_number or self.cache.meta(task_id).call_number
         if not (row.is_in_doubt or _may_be_reused(task_id, number)):
             return row
-        if self._app.reply_to() == RESULT_STREAM and not self._transports.is_reconnecting:
+        if self.reply_to() == RESULT_STREAM and not self._transports.is_reconnecting:
             stored = self._take_stored(task_id, self._transports.blocking.poll([task_id]))
         else:
             stored = self.cache.meta(task_id)
@@ -445,7 +427,7 @@ class Results:
         """
         id_ = id_text(id_)
         conf = self._app.conf
-        if (reply_to := self._app.reply_to()) is None:
+        if (reply_to := self.reply_to()) is None:
             raise ImproperlyConfigured(
                 "this app does not store results: create the app with backend='rpc://'"
             )
@@ -459,7 +441,7 @@ class Results:
         outgoing = state_message(meta, reply_to, id_, conf.result_serializer, run_headers=keep)
         if withheld := self.withheld():
             withheld.messages.append(outgoing)
-        elif not (may_hide and self._app.look_up(id_, is_poll=True).is_ready):
+        elif not (may_hide and self.look_up(id_, is_poll=True).is_ready):
             self.cache_own(meta, reply_to, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
             self._transports.for_thread().send(OutgoingBatch([outgoing]))
         if tables := self.tables:
@@ -479,7 +461,7 @@ class Results:
             OperationalError: the broker is unreachable.
         """
         task_id = id_text(task_id)
-        if self._app.reply_to() == RESULT_STREAM:
+        if self.reply_to() == RESULT_STREAM:
             may_be_late = self.cache.has_final_state(task_id) and result_store_wait_s(task_id) > 0
             delete = partial(delete_result, task_id=task_id, may_be_late=may_be_late)
             self._transports.for_loop().run_deletion(delete)

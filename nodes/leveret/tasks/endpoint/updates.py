@@ -85,7 +85,9 @@ class Subscription:
             if isinstance(taken, TaskMeta):
                 return taken
             if taken is None:
-                self._confirm(self._app.look_up(self._key, is_poll=True) if self._is_task else None)
+                self._confirm(
+                    self._app._results.look_up(self._key, is_poll=True) if self._is_task else None
+                )
                 continue
             try:
                 taken.result(min(timeout_s, threading.TIMEOUT_MAX))

@@ -394,7 +394,7 @@ def report_late_failure(task: AnyTask, request: Request, result: TaskResult) -> 
 
 def check_serializable(task: AnyTask, request: Request, value: object) -> None:
     """Raise the serializer's error if a value that the task reports couldn't be stored."""
-    if task.app.result_destination(request.reply_to) is not None or request.chord:
+    if task.app._results.destination(request.reply_to) is not None or request.chord:
         serialization.type_headers(
             value, serialization.encode(value, task.app.conf.result_serializer)
         )

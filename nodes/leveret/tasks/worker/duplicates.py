@@ -106,7 +106,7 @@ class DuplicateFilter:
                 return True
         if BRANCH_HEADER in request.headers:  # the stored attempts are those of other retries
             return False
-        if self._app.result_destination(request.reply_to) != RESULT_STREAM:
+        if self._app._results.destination(request.reply_to) != RESULT_STREAM:
             return False
         return any(
             is_same_call(state.get(DELIVERY_HEADER))

@@ -127,7 +127,7 @@ class FailedCallKeeper:
         """Return whether a result, an error callback or a chord learns of a task's failure."""
         app = self._app
         return bool(request.errbacks or request.chord) or (
-            app.result_destination(request.reply_to) is not None
+            app._results.destination(request.reply_to) is not None
             and not app.tasks[request.task].is_ignored(app.conf, request, states.FAILURE)
         )
 

@@ -238,7 +238,7 @@ class TaskFinalizer:
             and not (attempt and attempt.claim.result)
             and is_plain_success(request, result)
             and (
-                self._app.result_destination(request.reply_to) is None
+                self._app._results.destination(request.reply_to) is None
                 or task.is_ignored(self._app.conf, request, result.state)
             )
         ):
@@ -714,7 +714,7 @@ class TaskFinalizer:
         is_explicit: the task set it with `update_state`, so it is stored despite `ignore_result`.
         eta: when the next attempt is due.
         """
-        destination = self._app.result_destination(request.reply_to)
+        destination = self._app._results.destination(request.reply_to)
         if destination is None or (
             not is_explicit
             and (task or _PLACEHOLDER_TASK).is_ignored(self._app.conf, request, state)

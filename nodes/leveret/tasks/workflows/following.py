@@ -98,7 +98,7 @@ class RunStates:
         elif (end := decode_end(stored, self._app.conf)) is not None:
             return end
         if not self._has_sent_watch:
-            self._watch.reply_to = self._app.reply_to()
+            self._watch.reply_to = self._app._results.reply_to()
             request = messages.history_and_wakeup_message(self._watch, self._address.queue)
             await channel.publish(request.body, self._address.queue, properties=request.properties)
             self._has_sent_watch = True

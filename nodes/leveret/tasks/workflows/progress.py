@@ -36,7 +36,7 @@ def reports(app: App, key: str, state: str, info: object = None) -> list[Outgoin
     Raises:
         TypeError, ValueError: `info` can't be serialized.
     """
-    if app.reply_to() != RESULT_STREAM:
+    if app._results.reply_to() != RESULT_STREAM:
         return []
     meta = TaskMeta(key, state, info)
     headers = {NOT_A_TASK_HEADER: True, **keep_header(app.conf.result_expires)}

@@ -92,6 +92,6 @@ class ResultWaiter:
                 name = records.wakeup_queue_name(records.split_history_queue_name(self._run)[0])
                 if (await channel.declare_queue(name, passive=True)).message_count:
                     return  # it is more likely a new run that waits for a worker
-            watch.reply_to = self._app.reply_to()
+            watch.reply_to = self._app._results.reply_to()
             request = messages.history_and_wakeup_message(watch, self._run)
             await channel.publish(request.body, self._run, properties=request.properties)

@@ -358,7 +358,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
     def _prepare_start(self, run: Run[T], args: Any, kwargs: Any) -> OutgoingBatch:
         self.check(args, kwargs)
         start_id = new_id()
-        reply_to = self.app.reply_to()
+        reply_to = self.app._results.reply_to()
         address = run._address
         start = self.start_message(
             start_id, address.stored_id, (args, kwargs), reply_to, tenant=address.tenant
@@ -644,7 +644,7 @@ class Run(Generic[T]):
                 )
 
     def _prepare_reply(self, record: Record) -> AsyncResult[Any]:
-        record.reply_to = self._app.reply_to()
+        record.reply_to = self._app._results.reply_to()
         if record.reply_to is None:
             raise ImproperlyConfigured(
                 "this app cannot receive answers from workflows, because it has no result "

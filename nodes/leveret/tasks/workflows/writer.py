@@ -190,7 +190,7 @@ class RunWriter:
             headers[SIGNAL_HEADER] = signal
         properties = Properties(headers=headers)
         outgoing = [OutgoingMessage("", REVOCATION_STREAM, properties, key.encode(), _REVOCATIONS)]
-        if self.app.reply_to() == RESULT_STREAM:  # so that a running task can find out
+        if self.app._results.reply_to() == RESULT_STREAM:  # so that a running task can find out
             serializer = self.app.conf.result_serializer
             outgoing.append(state_message(TaskMeta(key, ABORTED), RESULT_STREAM, key, serializer))
         await self.send(*outgoing, self.leftover_message(key))

@@ -255,7 +255,7 @@ def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     batch.is_committed = True
     batch.own_ids = numbers_in(batch)
     if any(one.properties.reply_to == RESULT_STREAM for one in batch.messages):
-        reply_to = app.reply_to()
+        reply_to = app._results.reply_to()
         if reply_to and reply_to != RESULT_STREAM:
             batch.messages = [with_reply_to(one, reply_to) for one in batch.messages]
     refresh_delays(batch.messages)
@@ -269,7 +269,7 @@ def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
         send_unique(app, batch, replace(key, raise_on_duplicate=True), app.AsyncResult(key.task_id))
     except DuplicateTaskError as error:
         if app.has_results:  # the caller already holds a result for this ID
-            app.keep_result(key.task_id, exception_to_dict(error), states.REVOKED)
+            app._results.store(key.task_id, exception_to_dict(error), states.REVOKED)
         return []
     with suppress(OperationalError):  # The call may have been revoked while it was in the outbox.
         app._transports.for_thread().run_operation(lambda channel: release(channel, [key.task_id]))
