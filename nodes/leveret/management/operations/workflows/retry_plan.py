@@ -44,7 +44,7 @@ class RetrySkipped(OperationError):
 
 def require_kept_keys(context: NodeContext) -> None:
     """Raise OperationError unless all nodes know that a failed step keeps its key."""
-    if not context.services.supports_format(Format.KEPT_STEP_KEYS):
+    if context.catalog.model.format < Format.KEPT_STEP_KEYS:
         raise OperationError(
             "refused",
             f"a failed step can keep its idempotency key only from format {Format.KEPT_STEP_KEYS} "
