@@ -76,7 +76,8 @@ class Lifespan:
 
     def stop_thread(self) -> None:
         """Run the shutdown hooks, if `start_in_thread` has run the start-up hooks."""
-        thread, self.thread = self.thread, None
+        thread = self.thread
+        self.thread = None
         if thread is not None:
             thread.close()
 
