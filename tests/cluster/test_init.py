@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from leveret.node.machine.folder import LOCK_FILE
+from leveret.node.members.init_request import INIT_FILE, request_init
 from leveret.node.members.membership import read_membership_at
 from tests.support.nodes import LeveretProcess, free_port
 from tests.support.waiting import wait_until
@@ -69,3 +72,36 @@ def test_init_may_come_before_the_start(node, tmp_path: Path) -> None:
     node.start()
 
     assert 0 == ctl(tmp_path, "cluster", "status").returncode
+
+
+def test_a_killed_node_does_not_seem_to_wait_when_its_process_id_is_reused(node, tmp_path) -> None:
+    launch_until_it_waits(node)
+    node.kill()
+    # In a container, the command gets the same ID as the node had.
+    (node.data / LOCK_FILE).write_text(f"{os.getpid()}\n")
+
+    assert "no node is running" in ctl(tmp_path, "status", "--data-dir", str(node.data)).stderr
+    told = ctl(tmp_path, "cluster", "init", "--data-dir", str(node.data))
+    assert "the next node that starts" in told.stdout
+
+
+def test_a_node_that_has_given_up_joining_is_found_while_it_waits(node, tmp_path: Path) -> None:
+    own_arguments = list(node.arguments)
+    node.arguments += ["--join", f"127.0.0.1:{free_port()}", "--token", "ab" * 32]
+    node.launch()
+    wait_until(lambda: "could not join" in node.log_text(), explain=node.log_text)
+    node.kill()
+    node.arguments = own_arguments
+    launch_until_it_waits(node)
+
+    assert "created a new cluster" in ctl(tmp_path, "cluster", "init").stdout
+
+
+def test_a_node_of_another_user_can_read_the_request(tmp_path: Path) -> None:
+    umask = os.umask(0o077)
+    try:
+        request_init(tmp_path)
+    finally:
+        os.umask(umask)
+
+    assert 0o644 == (tmp_path / INIT_FILE).stat().st_mode & 0o777

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from leveret.cli.exits import BadConfiguration, NodeUnreachable
 from leveret.management.socket_path import SOCKET_FILE, short_socket_path
-from leveret.node.machine.folder import extra_process_numbers, is_waiting_for_init, process_folder
+from leveret.node.machine.folder import extra_process_numbers, process_folder
+from leveret.node.members.init_request import is_waiting_for_init
 
 NODES_FOLDER = Path(".leveret")
 CLUSTER_FOLDER = NODES_FOLDER / "cluster"

@@ -13,8 +13,7 @@ from leveret.cli.exits import (
     NodeUnreachable,
     OperationFailed,
 )
-from leveret.node.machine.folder import is_waiting_for_init
-from leveret.node.members.init_request import init_advice
+from leveret.node.members.init_request import init_advice, is_waiting_for_init
 
 
 def command_error(kind: str, text: str, remedy: str = "") -> CommandError:

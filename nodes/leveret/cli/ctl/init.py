@@ -11,8 +11,7 @@ import trio
 from leveret.cli.ctl.target import CtlTarget, pass_target
 from leveret.cli.exits import DataUnusable, OperationFailed
 from leveret.cli.node_discovery import is_running
-from leveret.node.machine.folder import is_waiting_for_init
-from leveret.node.members.init_request import request_init
+from leveret.node.members.init_request import is_waiting_for_init, request_init
 from leveret.node.members.membership import read_membership_at
 from leveret.storage import CorruptJournal
 
@@ -44,7 +43,10 @@ def init(target: CtlTarget) -> None:
     except (OSError, CorruptJournal) as error:
         raise DataUnusable(f"the data folder {folder} cannot be used: {error}") from None
     if not is_waiting:
-        text = f"the next node that starts with the data folder {folder} creates a new cluster"
+        text = (
+            f"the next node that starts with the data folder {folder}, and without --join, "
+            "creates a new cluster"
+        )
     elif trio.run(_wait_until_running, folder):
         text = "created a new cluster. To add nodes, see `leveret ctl cluster add`"
     else:

@@ -31,15 +31,6 @@ def extra_process_numbers(data_dir: Path) -> list[int]:
     return sorted(int(name[1]) for name in names if name)
 
 
-def is_waiting_for_init(folder: Path) -> bool:
-    """Return whether a node runs with this folder, and has neither a cluster nor one to join."""
-    # Trying the lock instead would make a node fail that starts at this moment.
-    with contextlib.suppress(OSError, ValueError):
-        os.kill(int((folder / LOCK_FILE).read_text(encoding="ascii")), 0)
-        return not (folder / "member").exists()
-    return False
-
-
 @contextlib.contextmanager
 def lock_folder(folder: Path) -> Iterator[int]:
     """Create the folder if necessary, lock it, and yield the lock's file descriptor.

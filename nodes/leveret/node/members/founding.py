@@ -14,7 +14,7 @@ import trio
 
 from leveret.storage import Disk
 
-from .init_request import INIT_FILE, init_advice
+from .init_request import INIT_FILE, announce_wait, init_advice
 
 log = logging.getLogger(__name__)
 
@@ -24,12 +24,16 @@ WAIT_LOG_INTERVAL_S: Final = 60.0
 
 async def wait_for_init(disk: Disk, folder: Path) -> None:
     """Wait until `request_init` has been called for the folder of `disk`."""
+    if has_file(disk, INIT_FILE):
+        return
+    advice = init_advice(folder)
     next_log_s = trio.current_time()
-    while not has_file(disk, INIT_FILE):
-        if trio.current_time() >= next_log_s:
-            next_log_s += WAIT_LOG_INTERVAL_S
-            log.warning("this node is waiting, because it has no cluster. %s", init_advice(folder))
-        await trio.sleep(POLL_INTERVAL_S)
+    with announce_wait(folder):
+        while not has_file(disk, INIT_FILE):
+            if trio.current_time() >= next_log_s:
+                next_log_s += WAIT_LOG_INTERVAL_S
+                log.warning("this node is waiting, because it has no cluster. %s", advice)
+            await trio.sleep(POLL_INTERVAL_S)
 
 
 def has_file(disk: Disk, name: str) -> bool:
