@@ -30,7 +30,9 @@ async def test_drops_are_shown_with_their_rule(driver) -> None:
         async with connection.channel() as channel:
             await channel.declare_queue("q", arguments={"x-max-length": 20})
             for key in ["q"] * 30 + ["typo"]:
-                await channel.publish(b"", key, properties=Properties(app_id="shop"))
+                await channel.publish(
+                    b"", key, properties=Properties(app_id="shop"), mandatory=False
+                )
             for _ in range(14):
                 await (await channel.get("q")).ack()
             outcomes.ack_as_failed(await channel.get("q"))

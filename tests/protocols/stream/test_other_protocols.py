@@ -200,14 +200,19 @@ def test_a_chunk_of_an_earlier_version_has_no_sender(stored: list[str | None]) -
     assert (False, ["eu", None]) == chunk.user_id_and_filter_values(trailer)
 
 
-@pytest.fixture(params=["s", "celery.results"])
-def _indexed_stream(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_traits, "RESULT_STREAM", request.param)
+@pytest.fixture(params=[True, False])
+def is_indexed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    traits = queue_traits.QueueTraits(indexes_filter_values=request.param)
+    monkeypatch.setitem(queue_traits._BY_NAME, "s", traits)
+    return request.param
 
 
-@pytest.mark.usefixtures("_indexed_stream")
 async def test_the_index_of_filter_values_covers_chunks(
-    autojump_clock: MockClock, client: StreamClient, one: Cluster, monkeypatch: pytest.MonkeyPatch
+    is_indexed: bool,  # before the stream is declared
+    autojump_clock: MockClock,
+    client: StreamClient,
+    one: Cluster,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(key_indexer, "BATCH_MESSAGES_MAX", 8)
     red = {"x-stream-filter": "red"}
@@ -218,7 +223,7 @@ async def test_the_index_of_filter_values_covers_chunks(
         await client.publish(1, range(first + 1, first + 31), [entry(b"x")] * 30, values)
     await publish(one.url, b"y", headers={"x-stream-filter-value": "red"})
     await trio.sleep(5)
-    if queue_traits.RESULT_STREAM != "s":
+    if not is_indexed:
         await consumed(one.url, arguments=red)  # Without an index, one reader has to scan them.
     tested = []
     matches = FilterValueCache.matches
