@@ -99,7 +99,7 @@ from leveret.node.members.placement import ReplicaPlacer
 from leveret.node.members.quorum import QuorumMonitor
 from leveret.node.members.roster import Roster
 from leveret.node.members.sightings import forget_sightings, open_witness, store_sightings
-from leveret.node.members.upgrades import FormatUpgrader, raise_stored_format
+from leveret.node.members.upgrades import FormatUpgrader
 from leveret.node.repair.catalog_copy import snapshot_catalog_after_changes
 from leveret.node.repair.folder import (
     DamagedFolder,
@@ -564,7 +564,6 @@ async def _join_cluster(
         knows_time=stack.clock.is_set,
     )
     await stack.clock.is_set.wait()
-    await raise_stored_format(catalog)
     await register_node(
         context.config,
         membership,

@@ -58,7 +58,7 @@ from leveret.node.definitions.schema import (
     truncate_list,
 )
 from leveret.node.members.membership import Membership, MembershipError
-from leveret.node.members.upgrades import node_version_of
+from leveret.node.members.upgrades import node_version_of, raise_stored_format
 from leveret.transport import Identity, NodeId, OutdatedFolder
 from leveret.transport.identity import Address
 
@@ -144,6 +144,7 @@ async def register_node(
                 WAIT_LOG_INTERVAL_S,
             )
             await upgrade_format()  # before a new cluster gets its first queue
+            await raise_stored_format(catalog)
             program = node_version_of(identity)
             if catalog.model.node_version(identity.node) != program:
                 await catalog.change(ReportNodeVersion(program), WAIT_LOG_INTERVAL_S)

@@ -114,7 +114,7 @@ async def raise_stored_format(catalog: Catalog) -> None:
                 "in an older one. To go back, restore a back-up from before the upgrade",
                 extra=formats,
             )
-        elif model.cluster is not None:
+        else:
             log.info("the cluster now uses a newer data format", extra=formats)
 
 
