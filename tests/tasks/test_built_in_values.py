@@ -29,6 +29,7 @@ from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.protocol.validation_errors import public_lines
 from leveret.testing.tasks import worker
 
 ACCEPT = serialization.content_types(["json", "msgpack", "yaml", "pickle"])
@@ -261,6 +262,16 @@ def test_a_stored_pickle_finds_classes_that_have_moved():
     body = b"(cleveret.tasks.message\nRequest\ncleveret.client.handling\nRetry\nt."
 
     assert (Request, Retry) == serialization.decode("application/x-python-serialize", body, ACCEPT)
+
+
+@pytest.mark.parametrize(("text", "is_kept"), [("wait...", True), ("wait..." * 20, False)])
+def test_the_input_of_a_validation_error_is_kept_if_its_text_shows_it_whole(text, is_kept):
+    with pytest.raises(pydantic.ValidationError) as caught:
+        pydantic.TypeAdapter(int).validate_python(text)
+
+    [line] = public_lines(caught.value, str(caught.value))
+
+    assert is_kept == (text == line["input"])
 
 
 class Upload:

@@ -54,6 +54,8 @@ def _shown_input(kind: Any, value: object) -> tuple[str, ...] | None:
 
 def _is_whole(value: object, excerpt: str) -> bool:
     """Return whether an excerpt shows all of a value. Even a short `repr` may hide a part."""
+    if type(value) is str:  # it may have dots of its own
+        return repr(value) == excerpt
     is_cut = "..." in excerpt or issubclass(type(value), _Excerpt)
     return not is_cut and all(part in excerpt for part in _scalar_texts(public_copy(value)))
 
