@@ -118,10 +118,11 @@ async def failed(shape):
 @pytest.mark.parametrize("shape", Bank().shapes)
 @pytest.mark.sample(cases=8)
 async def test_a_failed_step_keeps_its_key_and_counts_its_attempts(shape, path):
+    fields = {"step": "3"} if path == ONE and shape in {"clean-up", "child and clean-up"} else {}
     async with failed(shape) as bank:
-        await bank.retry(path)
+        await bank.retry(path, **fields)
         bank.is_down = False
-        await bank.retry(path)
+        await bank.retry(path, **fields)
         assert "SUCCESS" == await bank.status()
 
     attempts = bank.attempts["charge"]

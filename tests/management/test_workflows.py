@@ -69,7 +69,10 @@ async def test_a_failed_run_shows_its_stack_and_is_retried_from_that_step(autoju
         wrong = await api.call("POST", f"{place}/retry", {"step": "9"})
 
         shop.is_closed = False
-        assert "4" == (await api.call("POST", f"{place}/retry")).fields["step"]
+        assert (
+            "after step 4 had failed" in (await api.call("POST", f"{place}/retry")).json["reason"]
+        )
+        assert "4" == (await api.call("POST", f"{place}/retry", {"step": "4"})).fields["step"]
         assert await shop.order.run("7") is True
         await trio.sleep(3)
         [counted] = await api.get("/api/workflows/%2F")

@@ -537,7 +537,7 @@ def test_workflows_unique_tasks_and_late_errbacks_keep_their_tenant(
             await flow.call(child)
 
         def send_canvas():
-            parent.delay()
+            parent.start("the same ID")
             job.delay("unique")
             spawn.apply_async(link_error=async_errback.s())
             hang.apply_async(link_error=[job.s("errback"), async_errback.s()])

@@ -256,6 +256,7 @@ def test_a_transaction_that_has_read_can_write_while_and_after_calls_are_sent(ru
 def test_a_run_is_known_once_its_start_has_committed(run):
     run("""
         import asyncio, pytest, trio
+        from leveret.tasks.calls.outbox.starts import PendingStart
         from leveret.tasks.endpoint.deadlines import Deadline
         from leveret.tasks.exceptions import OperationalError, TimeoutError
         from leveret.tasks.workflows import UnknownRun
@@ -305,7 +306,7 @@ def test_a_run_is_known_once_its_start_has_committed(run):
         flows._sender.publish = refuse
         stuck = committed("stuck")
         with pytest.raises(OperationalError, match="has committed"):
-            stuck._start.wait(limit_s=0)
+            stuck._address.wait(limit_s=0)
         with pytest.raises(UnknownRun):
             order.run("never started").signal("paid")
 
@@ -327,12 +328,13 @@ def test_a_run_is_known_once_its_start_has_committed(run):
             for number, start in enumerate([order.s(), in_turn.s(1), in_turn.s(1), order.s()]):
                 call(start.set(task_id=f"run-{number}"))
         for run in order.run("run-3"), in_turn.run("run-2"):
-            assert run._start._is_pending(Deadline(60)) and send_one()
+            assert PendingStart(app, run._history_queue)._is_pending(Deadline(60)) and send_one()
         send_all()
         assert ["run-3", "run-0", "run-1", "run-2"] == sent, sent
 
         threading._shutdown()  # as when the main thread of a server has returned
-        assert order.run("never started")._start._is_pending(Deadline(60)) is False
+        never = order.run("never started")._history_queue
+        assert PendingStart(app, never)._is_pending(Deadline(60)) is False
     """)
 
 

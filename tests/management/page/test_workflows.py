@@ -32,6 +32,10 @@ async def test_an_operator_approves_an_order_sees_it_fail_and_retries_it(driver)
         shop.is_closed = False
         visitor.click("Retry from the failed step")
         visitor.click("Retry")
+        visitor.see("may have undone earlier steps")
+        visitor.click("Cancel")
+        visitor.click("Retry from step 4")
+        visitor.click("Retry")
         visitor.see("succeeded")
         visitor.find("//summary[contains(., 'task ship')]//*[name()='rect']")
 

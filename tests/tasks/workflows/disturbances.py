@@ -193,7 +193,9 @@ class Scenario:
                     await api.call("POST", f"{RUN}/resume")
                 elif state == "FAILURE" and not world.retry_count and not self.cancelled_s:
                     world.retry_count += 1
-                    await api.call("POST", f"{RUN}/retry")
+                    if (await api.call("POST", f"{RUN}/retry")).status == 400:  # it has cleaned up
+                        chosen = {"state": "failure", "after_clean_up": True}
+                        await api.call("POST", "/api/workflow-batches/%2F/retry", chosen)
                 elif state not in {"RUNNING", "PAUSED"}:
                     self.outcome = state
                     return

@@ -135,22 +135,48 @@ COLLECTORS = (
 
 
 @pytest.mark.parametrize(("first", "second"), list(product(COLLECTORS, repeat=2)))
-async def test_no_two_steps_get_the_same_key_without_a_warning(
+async def test_no_two_calls_of_a_step_get_the_same_key(
     app, leveret_worker, autojump_clock, caplog, first, second
 ):
     @app.workflow
     async def main(flow):
         names = {"flow": flow, "keys": []}
         exec(f"{first}\n{second}", names)
-        return [await flow.call(echo, f"pay-{key}") for key in names["keys"]]
+        for key in names["keys"]:
+            await flow.call(pay, f"pay-{key}")
+
+    keys = []
+
+    async def pay(key):
+        keys.append(key)
 
     async with leveret_worker(app):
-        keys = await (await main.send())
+        run = await main.send()
+        await trio.sleep(10)
+        status = await run.status_async()
 
-    repeated = {key for key in keys if keys.count(key) > 1}
-    assert len(repeated) == caplog.text.count("gets the same flow.key as an earlier step")
+    assert len(set(keys)) == len(keys) > 0
+    is_refused = "gets the same flow.key as an earlier step" in caplog.text
+    assert ("PAUSED" if is_refused else "SUCCESS") == status
     if first in COLLECTORS[:2] and second in COLLECTORS[:3]:
-        assert not repeated
+        assert not is_refused
+
+
+async def test_another_step_gets_a_key_that_was_read_twice_with_a_warning(
+    app, leveret_worker, autojump_clock, caplog
+):
+    async def refund(key): ...
+
+    @app.workflow
+    async def main(flow):
+        key = flow.key
+        await flow.call(echo, flow.key)
+        await flow.call(refund, key)
+
+    async with leveret_worker(app):
+        await (await main.send())
+
+    assert 1 == caplog.text.count("refund gets the same flow.key as an earlier step")
 
 
 async def test_a_key_may_be_logged_or_passed_on(app, leveret_worker, autojump_clock, caplog):

@@ -257,7 +257,7 @@ function RetryRun({ apiPath, step }) {
     return `The run continues from step ${reply.step}.`;
   };
   return html`<${DialogButton} label=${step ? `Retry from step ${step}` : "Retry from the failed step"} submitLabel="Retry" fields=${[NEW_KEYS_FIELD]} action=${run}
-    text="The run does this step and all later ones again. Those that had succeeded get new idempotency keys. What those steps did the first time, such as a refund, isn't undone." />`;
+    text="The run does this step and all later ones again. Those that were successful get new idempotency keys. What those steps did the first time, such as a refund, isn't undone." />`;
 }
 
 function ResumeRun({ apiPath, hasFailed }) {

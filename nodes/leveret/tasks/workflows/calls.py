@@ -191,12 +191,13 @@ class _DataReader:
             return dict(sorted((str(self.read(key)), self.read(one)) for key, one in value.items()))
         return self._read_fields(value) or type(value).__name__
 
-    def _read_fields(self, value: object) -> dict[str, object]:
-        names = sorted(field_names(type(value)))
+    def _read_fields(self, value: Any) -> dict[str, object]:
+        kind: Any = type(value)
+        names = sorted(field_names(kind))
         self.has_seen_fields |= bool(names)
         fields = {name: self.read(getattr(value, name, None)) for name in names}
         if self._omits_defaults:
-            for name, default in field_defaults(type(value)).items():
+            for name, default in field_defaults(kind).items():
                 if fields[name] == self.read(default):
                     del fields[name]
         return fields

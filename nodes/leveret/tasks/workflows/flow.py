@@ -26,7 +26,7 @@ from leveret.tasks.support.introspection import signature_of
 
 from . import calls
 from .address import unscoped_id
-from .errors import Cancelled
+from .errors import Cancelled, Mismatch
 from .misfits import convert_or_pause, keep_plain
 from .nursery import BranchGroup, Nursery, returns_coroutine
 from .options import Duration, ErrorClasses, StepOptions, to_seconds
@@ -217,19 +217,24 @@ class StepCaller:
         return untag(value)[0]
 
     def _check_keys(self, name: str, arguments: str) -> None:
-        """Warn if separate reads of `flow.key` have given two steps the same key."""
-        step_counts = self._replay.reread_keys
-        if not step_counts:
+        """Object if separate reads of `flow.key` have given two steps the same key.
+
+        Another step may need the key as a reference. A step of the same name would be a repeat.
+        """
+        replay = self._replay
+        if not replay.reread_keys:
             return
-        for key in step_counts.keys() & UUID_PATTERN.findall(arguments):
-            step_counts[key] += 1
-            if step_counts[key] == 2 and not self._replay.is_repeating:
-                log.warning(
-                    "in the workflow %s, the step %s gets the same flow.key as an earlier step, so "
-                    "a service may take it for a repeat. Read flow.key in the call of each step",
-                    self._workflow.name,
-                    name,
-                )
+        for key in replay.reread_keys.keys() & UUID_PATTERN.findall(arguments):
+            names = replay.reread_keys[key]
+            problem = (
+                f"the step {name} gets the same flow.key as an earlier step, so a service may take "
+                "it for a repeat. Read flow.key in the call of each step"
+            )
+            if name in names and replay.may_refuse_next_step:
+                self._scheduler.pause_error = Mismatch(problem)
+            elif len(names) == 1 and not replay.is_repeating:
+                log.warning("in the workflow %s, %s", self._workflow.name, problem)
+            names.append(name)
 
     def _borrow_keys(self, step: Step, arguments: str) -> str:
         """Name the keys that the code has read for a branch, and that now reach one of its steps.
@@ -307,7 +312,7 @@ class Flow(StepCaller):
             branch.key.loop_readers = before.readers
         branch.key.readers.add(reader)
         if len(branch.key.readers) > 1:
-            self._replay.reread_keys.setdefault(key, 0)
+            self._replay.reread_keys.setdefault(key, [])
         return key
 
     @cached_property

@@ -59,8 +59,8 @@ class Replay:
         """The version records that the worker must store before it begins another step."""
         self.warnings: list[Record] = []
         """The reports of steps whose arguments differ from the recorded ones."""
-        self.reread_keys: dict[str, int] = {}
-        """For each `flow.key` that the code has read in several places, how many steps got it."""
+        self.reread_keys: dict[str, list[str]] = {}
+        """For each `flow.key` that the code has read in several places, the steps that got it."""
         self.unpassed_keys: dict[str, str] = {}
         """The name of each `flow.key` that the code has read, and that no step has got yet."""
         self.unstored_refusals: list[tuple[Record, Exception]] = []
@@ -202,6 +202,12 @@ class Replay:
         """Whether no step may begin yet, because the next worker could decide differently."""
         return bool(self._unread_versions)
 
+    @property
+    def may_refuse_next_step(self) -> bool:
+        """Whether wrong arguments for the running branch's next step can still pause the run."""
+        is_new = self.scheduler.running_branch.peek_step_id() not in self.history.steps
+        return is_new and histories.checks_arguments(self.history)
+
     def uses_own_keys(self) -> bool:
         """Return whether branches that start here get keys of their own."""
         return self._key_version.applies_at(self.scheduler.record_number)
@@ -333,7 +339,7 @@ class Replay:
         )
         is_strict = self._is_strict
         if is_strict is None:
-            is_strict = histories.requires_same_arguments(self.history, record)
+            is_strict = histories.checks_arguments(self.history, record)
         if is_strict and record.position > self.history.accepted_position:
             raise Mismatch(
                 f"{text}. Correct the code. If the recorded results are still right, use "

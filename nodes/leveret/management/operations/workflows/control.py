@@ -226,6 +226,14 @@ async def retry_run(
 def _choose_steps(history: History, run: str, step_id: str) -> tuple[str, list[Event]]:
     """Return the step from which a retry continues, and the steps that it repeats."""
     if not step_id and (failure := find_step_failure(history)):
+        if failure.has_cleaned_up:
+            raise OperationError(
+                "refused",
+                f'the workflow run "{run}" did further steps after step {failure.cause.step} had '
+                "failed, and those may have undone earlier steps, as a refund does. Name the step "
+                "from which it should continue",
+                remedy="see `leveret ctl show_run`",
+            )
         return failure.cause.step, failure.steps
     failed = [at for at, one in history.results.items() if one.kind == records.STEP_FAILED]
     step_id = step_id or (failed[-1] if failed else "")

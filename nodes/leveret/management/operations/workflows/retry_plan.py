@@ -85,8 +85,10 @@ class RetryPlan:
         sent = self._begin(queue, history)
         if cancel_id or not failure.has_cleaned_up:
             sent.append(_reopen(history, cancel_id))
-        if failure.has_cleaned_up or not cancel_id:
-            sent += await self._retries(queue, history, failure.steps, may_be_undone=False)
+        steps = failure.steps
+        if cancel_id and not failure.has_cleaned_up:  # the others go on where they were stopped
+            steps = [step for step in steps if step.step in history.results]
+        sent += await self._retries(queue, history, steps, may_be_undone=False)
         for step in failure.steps:
             if step.step in history.reopened_children:
                 if (child := await self._find_child(queue, step)) is None:

@@ -21,8 +21,8 @@ SET_ASIDE_VERSION: Final = "leveret: wrong signals are set aside"
 """The name of a version record that has no effect, except that it takes a position."""
 RULES_FORMAT: Final = 3
 """The first format of records whose writers know the scheduler's `RULES`."""
-SAME_ARGUMENTS_FORMAT: Final = 4
-"""The first format of runs that are paused by default if a step gets other arguments."""
+ARGUMENT_CHECKS_FORMAT: Final = 4
+"""The first format of runs that are paused by default if a step gets wrong arguments."""
 OWN_VERSIONS: Final = frozenset({OWN_KEYS_VERSION, SET_ASIDE_VERSION, *RULES})
 
 
@@ -37,10 +37,10 @@ def all_know_rules(history: History) -> bool:
     return all(record is not None and knows_rules(record) for record in written)
 
 
-def requires_same_arguments(history: History, first: Record) -> bool:
-    """Return whether, by default, the step with this first record must keep its arguments."""
+def checks_arguments(history: History, *written: Record) -> bool:
+    """Return whether wrong arguments pause a run by default, also for a step with these records."""
     assert history.start is not None
-    return min(history.start.format, first.format) >= SAME_ARGUMENTS_FORMAT
+    return all(record.format >= ARGUMENT_CHECKS_FORMAT for record in (history.start, *written))
 
 
 class KeyVersion:
