@@ -70,7 +70,7 @@ async def test_first_stops_the_others_and_loses_no_signal(
         run = await main.send()
         await run.signal_async("b", "B")
         await run.signal_async("a", "A")
-        assert [[1, None], [1, "B"], [0, "A"]] == await run
+        assert [(1, None), (1, "B"), (0, "A")] == await run
         with pytest.raises(Cancelled):
             await child.run("child")
 
