@@ -10,6 +10,7 @@ import trio
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT, system_mark
 from leveret.broker.policies.system_queues import kind_by_declaration
 from leveret.client import Properties, PublishRefused, connect
+from leveret.task_protocol.lifetimes import CHORD_START_ARGUMENT
 from leveret.tasks.calls.dynamic_schedule import schedule_queue
 from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.testing.tasks import worker
@@ -163,9 +164,8 @@ def test_the_queues_of_chords_and_schedules_are_recognized() -> None:
         schedule_queue(Shop().app),
     ]
     found = [kind_by_declaration(queue.name, queue.arguments) for queue in declared]
-    unmarked = [
-        {k: v for k, v in one.arguments.items() if k != SYSTEM_ARGUMENT} for one in declared
-    ]
+    own = SYSTEM_ARGUMENT, CHORD_START_ARGUMENT
+    unmarked = [{k: v for k, v in one.arguments.items() if k not in own} for one in declared]
     guessed = list(map(kind_by_declaration, (one.name for one in declared), unmarked))
     assert ["chord", "chord", "schedule"] == found == guessed
 

@@ -48,8 +48,8 @@ STEPS_PER_WAIT: Final = 256
 """A long wait is rounded up by at most this fraction, so that many records share one time."""
 SAMPLED_RECORDS: Final = 8
 _KEEP_NAME: Final = lifetimes.KEEP_HEADER.encode()
-_KEEP_FIELD_BYTES: Final = len(_KEEP_NAME) + 9
-"""The header's name, its type, and the longest integer."""
+_VALUE_BYTES: Final = {b"b": 1, b"B": 1, b"s": 2, b"u": 2, b"I": 4, b"i": 4}
+"""The size of an integer in a table, by its type. The others have 8 bytes."""
 
 
 class ResultExpiry:
@@ -103,8 +103,10 @@ class ResultExpiry:
 
     def on_indexed(self, message: KeyedMessage) -> None:
         """Note a new record's time. Most records repeat the previous one, and aren't decoded."""
-        at = message.header.find(_KEEP_NAME)
-        field = b"" if at < 0 else message.header[at : at + _KEEP_FIELD_BYTES]
+        field = b""
+        if (at := message.header.find(_KEEP_NAME)) >= 0:
+            at += len(_KEEP_NAME)
+            field = message.header[at : at + 1 + _VALUE_BYTES.get(message.header[at : at + 1], 8)]
         if message.key and field != self._seen_field:
             if self._seen_field is None:
                 self._cursor_due_ms = None
