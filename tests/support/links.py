@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from leveret.transport import NodeId, framing
-from leveret.transport.formats import NEWEST_FORMAT
 from tests.support.leases import LinksWithLeases
 
 _ENCODER = framing.FrameEncoder(frame_max_bytes=1 << 27)
@@ -41,9 +40,6 @@ class Links(LinksWithLeases):
             if not is_urgent:
                 self.late.append(self.sent[-1][1])
         return node in self.up_nodes
-
-    def newest_format(self, node: NodeId) -> int:
-        return NEWEST_FORMAT
 
     def is_congested(self, node: NodeId) -> bool:
         return node in self.full

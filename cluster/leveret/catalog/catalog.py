@@ -94,8 +94,6 @@ class Catalog:
         self._next_barrier: Latch | None = None
         """The latch for the next read barrier. All callers that arrive while a barrier is in flight
         wait for it."""
-        self._announced_format = self.model.format
-        self._upgrade_listeners: list[Callable[[], object]] = []
         self.needs_users: Callable[[], bool] = lambda: False
         """Whether anybody reads the users of events. Only then does the log store them."""
         group.on_applied(self._notify_listeners)
@@ -190,10 +188,6 @@ class Catalog:
             raise ChangeRefused(replies[0])
         return replies[0]
 
-    def on_upgrade(self, listener: Callable[[], object]) -> None:
-        """Call `listener` whenever the cluster has switched to a newer format."""
-        self._upgrade_listeners.append(listener)
-
     async def barrier(self, within_s: float) -> None:
         """Wait until the model contains every change that was committed before the call.
 
@@ -266,7 +260,3 @@ class Catalog:
                 listeners = self._listeners
             for listener in listeners:
                 listener(event)
-        if self._announced_format != self.model.format:
-            self._announced_format = self.model.format
-            for notify in self._upgrade_listeners:
-                notify()

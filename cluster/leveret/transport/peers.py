@@ -294,11 +294,6 @@ class Peers:
         link = self._links.get(node)
         return None if link is None else link.peer_hello.identity
 
-    def newest_format(self, node: NodeId) -> int:
-        """Return the newest format that `node` supports, or 0 if it is a peer without a link."""
-        identity = self._identity if node == self._identity.node else self.identity(node)
-        return 0 if identity is None else identity.newest_format
-
     @property
     def relay_by_node(self) -> dict[NodeId, NodeId]:
         """Maps each node that is reached through a relay to that relay."""

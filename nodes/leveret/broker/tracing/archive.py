@@ -91,10 +91,7 @@ def unpack_event_groups(data: bytes | bytearray) -> Iterator[EventGroup]:
 
 
 def _vhost_of(page: TracePage) -> str:
-    """Return the virtual host of a page's first event.
-
-    A stored page may mix several virtual hosts, but a new one never does.
-    """
+    """Return the virtual host of a page's first event, which all its events share."""
     try:
         head = page.data[:_PAGE_PREFIX_BYTES]
         if page.is_compressed:

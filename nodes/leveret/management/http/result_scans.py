@@ -188,7 +188,7 @@ class ResultScan:
             if end is not None and DELETE_HEADER in headers_of(record):
                 self._take_back(id_)
             return
-        if not isinstance(state, str):  # from an older worker, or from Celery's rpc://
+        if not isinstance(state, str):  # a stored record, or one from Celery's rpc://
             meta = _decode_record(record)
             state = "" if meta is None else meta.status
         if end is None and state != states.RETRY and state not in states.READY_STATES:

@@ -306,11 +306,6 @@ async def move_messages(
                 remedy="read the messages with a consumer, and publish them again",
             )
     check_may_move(origin_queue, target)
-    only: dict[str, object] = {}
-    if sequences is not None:
-        only = {"sequences": sequences}
-    elif origin is not None:
-        only = {"origin": origin, "after": after}
     total = 0
     deadline_s = trio.current_time() + MOVE_TIME_LIMIT_S
     while total < count:
@@ -323,7 +318,9 @@ async def move_messages(
                 move_local_messages,
                 destination=target.uid,
                 count=min(count - total, MOVE_MESSAGES_MAX),
-                **only,
+                origin=origin,
+                after=after,
+                sequences=sequences,
             )
         except OperationError as error:
             if total == 0:
