@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -17,7 +18,7 @@ from leveret.catalog.model import PasswordHash
 from leveret.node.configuration.sections import AmqpSection, NodeConfig
 from leveret.node.members.membership import Membership
 from leveret.server.environment import Environment
-from leveret.server.startup import client_urls, register_node, run_unless_stopped
+from leveret.server.startup import client_urls, register_node, run_unless_stopped, wait_until_voters
 from leveret.transport.identity import Address, Identity, NodeId
 
 
@@ -134,3 +135,12 @@ async def test_any_other_refusal_of_a_start_is_an_error(
 ) -> None:
     with pytest.RaisesGroup(ChangeRefused, flatten_subgroups=True):
         await start(Applied(), "n1")
+
+
+async def test_a_founder_names_the_members_for_which_it_waits(autojump_clock, caplog) -> None:
+    replicas = SimpleNamespace(are_voters=lambda nodes: set(nodes) <= {1, 2})
+
+    with trio.move_on_after(8):
+        await wait_until_voters(replicas, [1, 2, 3])
+
+    assert [("WARNING", [3])] == [(one.levelname, one.missing) for one in caplog.records]

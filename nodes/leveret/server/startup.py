@@ -380,8 +380,12 @@ async def wait_until_voters(replicas: Replicas, nodes: Collection[NodeId]) -> No
     while not replicas.are_voters(nodes):
         if trio.current_time() >= next_log_s:
             next_log_s += WAIT_LOG_INTERVAL_S
-            log.info(
-                "this node is waiting until it has received the cluster's data",
-                extra={"until_voters": sorted(nodes)},
-            )
+            if len(nodes) == 1:
+                log.info("this node is waiting until it has received the cluster's data")
+            else:
+                log.warning(
+                    "this node serves no clients until all members have joined its new cluster. "
+                    "Start the missing ones",
+                    extra={"missing": [n for n in sorted(nodes) if not replicas.are_voters([n])]},
+                )
         await trio.sleep(POLL_INTERVAL_S)
