@@ -3,12 +3,14 @@
 import threading
 from contextlib import AsyncExitStack
 from itertools import groupby
+from uuid import NAMESPACE_OID, uuid3
 
 import pytest
 import trio
 
-from leveret.client import Properties, PublishRefused, connect
+from leveret.client import Properties, connect
 from leveret.extensions.revocations import Revoke, Revoked
+from leveret.task_protocol.failures import failed_queue_name
 from leveret.tasks import App, chord, group
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.routing import Queue
@@ -148,61 +150,67 @@ def shop(url, events):
     return app
 
 
-@pytest.mark.parametrize("is_backlog", [False, True])
-@pytest.mark.parametrize("node_count", [1, 3])
-async def test_calls_by_name_keep_their_order_across_workers(
-    autojump_clock, node_count, is_backlog
-):
-    events = []
-
-    async with cluster(node_count) as nodes, AsyncExitStack() as stack:
-        web = stranger(nodes.url)
-        await stack.enter_async_context(web.open())
-        if not is_backlog:
-            await workers(stack, 3, lambda: shop(nodes.url, events), nodes.url)
-        calls = [web.signature("apply", (key, step)) for step in range(12) for key in (1, 2, None)]
-        result = await group(calls).send()
-        if is_backlog:
-            await workers(stack, 3, lambda: shop(nodes.url, events), nodes.url)
-        await result
-
-    for key in (1, 2):
-        steps = [step for step, _ in groupby(step for order, step in events if order == key)]
-        assert list(range(12)) == steps
-    assert 3 * (2 * 12 + 1) == len(events)
-
-
-@pytest.mark.parametrize("turns", [20, 100, 300])
-async def test_calls_by_name_keep_their_order_if_a_worker_dies_while_it_moves_them(
-    leveret_broker, autojump_clock, turns
-):
+async def test_a_call_by_name_fails_instead_of_running_out_of_order(leveret_broker, autojump_clock):
     events = []
     url = leveret_broker.url
     web = stranger(url)
 
     async with web.open(), worker(shop(url, events), url):
-        async with mortal_worker(shop(url, events), url):
-            result = await group(web.signature("apply", (1, step)) for step in range(30)).send()
-            for _ in range(turns):
-                await trio.lowlevel.checkpoint()
-        with trio.fail_after(600):
-            await result
-
-    assert list(range(30)) == [step for (_, step), _ in groupby(events)]
-
-
-async def test_a_call_by_name_fails_if_its_queue_has_no_room_to_put_it_in_order(
-    leveret_broker, autojump_clock, monkeypatch
-):
-    async def refuse(*_, **__):
-        raise PublishRefused("the queue is full")
-
-    monkeypatch.setattr("leveret.tasks.worker.conditions.group.republish", refuse)
-    web = stranger(leveret_broker.url)
-
-    async with web.open(), worker(shop(web.conf.broker_url, []), leveret_broker.url):
         with pytest.raises(ImproperlyConfigured, match=r"ordered_by.*Import the task"):
             await (await web.signature("apply", (1, 0)).send())
+        await (await web.signature("apply", (None, 0)).send())
+
+    assert {(None, 0)} == set(events)
+
+
+@pytest.mark.parametrize("caller", ["by name", "celery"])
+async def test_a_call_without_its_group_runs_if_an_operator_retries_it(
+    leveret_broker, autojump_clock, caller
+):
+    url = leveret_broker.url
+    farm = Farm(url, ordered_by="hare")
+    app, options = {
+        "by name": (stranger(url), {}),
+        "celery": (Farm(url).app(), {"reply_to": str(uuid3(NAMESPACE_OID, "celery"))}),
+    }[caller]
+
+    async with app.open() as link, worker(farm.app(), url):
+        await app.call_async(app.signature("feed", ("bob",)), **options)
+        await trio.sleep(20)
+        assert not farm.begun
+        failed = await link.channel.get(failed_queue_name("celery"))
+        await link.channel.publish(failed.body, "celery", properties=failed.properties)
+        await failed.ack()
+        await trio.sleep(20)
+
+    assert 1 == len(farm.begun)
+
+
+async def test_a_backlog_from_before_ordered_by_runs_as_it_is(leveret_broker, autojump_clock):
+    earlier = Farm(leveret_broker.url).app()
+    farm = Farm(leveret_broker.url, ordered_by="hare")
+
+    async with earlier.open():
+        result = await group(earlier.tasks["feed"].s("bob") for _ in range(4)).send()
+        async with worker(farm.app(), farm.url, concurrency=4):
+            await result
+
+    assert (4, 4) == (farm.most, len(farm.begun))
+
+
+async def test_a_caller_keeps_the_order_by_declaring_the_task(leveret_broker, autojump_clock):
+    events = []
+    url = leveret_broker.url
+    web = stranger(url)
+
+    @web.task(name="apply", ordered_by="order")
+    def apply(order, step): ...
+
+    async with web.open(), AsyncExitStack() as stack:
+        await workers(stack, 3, lambda: shop(url, events), url)
+        await all_of(web.signature("apply", (1, step)).send() for step in range(6))
+
+    assert list(range(6)) == [step for (_, step), _ in groupby(events)]
 
 
 # How long a key is taken

@@ -17,14 +17,14 @@ Request = (
     | resumption.Request
     | revocations.Request
     | run_states.GetRunState
-    | waiting_calls.Request
+    | waiting_calls.CheckKey
 )
 Reply = (
     key_watches.Watching
     | resumption.Reply
     | revocations.Reply
     | run_states.RunState
-    | waiting_calls.Reply
+    | waiting_calls.CheckedKey
 )
 
 encode: Final = msgspec.msgpack.Encoder().encode

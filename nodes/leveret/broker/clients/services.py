@@ -232,7 +232,7 @@ class BrokerServices:
         ) = None
         """Gets a virtual host and a request. The node sets it, because this needs all nodes."""
         self.serve_waiting_calls: (
-            Callable[[str, waiting_calls.Request], Awaitable[waiting_calls.Reply]] | None
+            Callable[[str, waiting_calls.CheckKey], Awaitable[waiting_calls.CheckedKey]] | None
         ) = None
         self.accepts_confirmed_acks = True
         self.pending_confirmed_acks = 0

@@ -101,7 +101,9 @@ def build_message(
     if not _COMMON_OPTIONS.issuperset(options):
         _apply_uncommon_options(request, options, now)
         extra_properties = {name: options[name] for name in PROPERTY_OPTIONS if name in options}
-    if registered_task is not None and (
+    if registered_task is None:
+        request.headers[message.BY_NAME_HEADER] = int(now.timestamp() * 1000)
+    elif (
         registered_task.ordered_by
         or registered_task.fair_by
         or registered_task.at_most

@@ -70,9 +70,7 @@ def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[s
     is_hidden = request._hides_arguments
     if task.ordered_by:
         key = key_of(task, task.ordered_by, request)
-        name = group_name("ordered", task.name, key, is_hidden=is_hidden)
-        # The empty name tells the worker that the call needs no group.
-        return ordered_headers(name) or {GROUP_HEADER: ""}
+        return ordered_headers(group_name("ordered", task.name, key, is_hidden=is_hidden))
     # A message has only one group, so the broker holds back the backlog of the narrowest limit.
     limit = next(iter(limits_of(task)), None)
     if task.fair_by and not (limit and task.fair_by == limit.key_option):
@@ -103,7 +101,7 @@ def retry_headers(request: Request) -> dict[str, Any]:
 def keep_order(replaced: Request, headers: dict[str, Any]) -> None:
     """Give a replacement the position of the ordered call, unless it has a group of its own."""
     group = headers.get(GROUP_HEADER)
-    has_own_group = bool(group) and group != replaced.headers.get(GROUP_HEADER)
+    has_own_group = group is not None and group != replaced.headers.get(GROUP_HEADER)
     if "task" in headers and not has_own_group:
         headers.update(retry_headers(replaced))
 

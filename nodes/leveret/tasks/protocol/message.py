@@ -35,6 +35,8 @@ DIRECT_REPLY_HEADER: Final = "x-answer-to"
 message."""
 CALLED_AT_HEADER: Final = "x-called-at"
 """The time of a call whose ID may be sent again, by its program or an outbox, in Unix seconds."""
+BY_NAME_HEADER: Final = "x-by-name-at"
+"""The time of a call whose caller doesn't know the task's options, in milliseconds since 1970."""
 POSTPONED_HEADER: Final = "x-postponed"
 """Header that counts how often workers have returned the message to wait for its ETA."""
 UNKNOWN_SINCE_HEADER: Final = "x-unknown-since"
@@ -72,6 +74,7 @@ PROTOCOL_HEADERS: Final = frozenset(
         RESENT_HEADER,
         DIRECT_REPLY_HEADER,
         CALLED_AT_HEADER,
+        BY_NAME_HEADER,
         POSTPONED_HEADER,
         UNKNOWN_SINCE_HEADER,
         FAILURE_HEADER,

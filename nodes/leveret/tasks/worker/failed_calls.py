@@ -42,7 +42,7 @@ _OBSOLETE_HEADERS: Final = frozenset(
     {
         *("eta", "expires"),
         *(message.RESENT_HEADER, message.DIRECT_REPLY_HEADER, message.POSTPONED_HEADER),
-        *(message.UNKNOWN_SINCE_HEADER, SNOOZES_HEADER),
+        *(message.UNKNOWN_SINCE_HEADER, message.BY_NAME_HEADER, SNOOZES_HEADER),
     }
 )
 

@@ -52,7 +52,7 @@ from .admission import Admission
 from .announcements import Announcer
 from .autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
 from .bootstep_runner import BootstepRunner, run_consumer
-from .conditions import batch, group, order, permits, slot, unique_key
+from .conditions import batch, order, permits, slot, unique_key
 from .crash_journal import CrashJournal, CrashReport
 from .direct_reply import DirectReplySender
 from .duplicates import DuplicateFilter
@@ -405,7 +405,6 @@ class Worker(WorkerState):
         suspects = SuspectReporter(transport)
         background.start_soon(suspects.withdraw_on_stop, self._stop_requested)
         conditions = order.StartConditions(
-            groups=group.GroupJoiner(self, transport, ownership),
             unique_keys=unique_keys,
             batcher=batch.Batcher(self, transport, nursery),
             suspects=suspects,

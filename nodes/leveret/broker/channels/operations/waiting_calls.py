@@ -1,4 +1,4 @@
-"""Checks the requests about waiting calls, and passes them to the node's operations."""
+"""Checks a request about a unique key, and passes it to the node's operations."""
 
 from __future__ import annotations
 
@@ -17,14 +17,11 @@ if TYPE_CHECKING:
 
 
 async def handle_request(
-    channel: ChannelState, request: waiting_calls.Request
-) -> Callable[[], waiting_calls.Reply]:
-    """Serve a user who may delete the key, or read the queue."""
+    channel: ChannelState, request: waiting_calls.CheckKey
+) -> Callable[[], waiting_calls.CheckedKey]:
+    """Serve a user who may delete the key."""
     await require_task()
-    if isinstance(request, waiting_calls.CheckKey):
-        await check_permission(channel, "queue", request.key, "configure")
-    else:
-        await check_permission(channel, "queue", request.queue, "read")
+    await check_permission(channel, "queue", request.key, "configure")
     await sync_catalog(channel)
     serve = channel.services.serve_waiting_calls
     assert serve is not None, "the node sets it before it accepts clients"

@@ -285,10 +285,6 @@ class MessageTracker:
         """Return the held messages whose sequence numbers are below `stop`."""
         return [sequence for sequence in self._holders if sequence < stop]
 
-    def delivered_below(self, stop: int) -> list[int]:
-        """Return the messages below `stop` that are held, or on their way back from a consumer."""
-        return [sequence for sequence in chain(self._holders, self._settling) if sequence < stop]
-
     def kept(self) -> list[int]:
         """Return the messages of consumers that are away, including those being requeued."""
         slots = chain(self._holders.items(), self._settling.items())

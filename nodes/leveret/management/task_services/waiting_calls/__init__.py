@@ -1,1 +1,1 @@
-"""Answers the requests of `extensions.waiting_calls`, which `unique` and `ordered_by` rely on."""
+"""Answers the request of `extensions.waiting_calls`, which `unique` relies on."""

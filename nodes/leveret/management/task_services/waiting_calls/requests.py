@@ -1,4 +1,4 @@
-"""Passes each request about waiting calls to its operation, and repeats it through an election."""
+"""Repeats the check of a unique key through an election."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ from leveret.management.operations.queues.leaders import LeaderTooOld
 from leveret.management.operations.table import OperationError
 
 from .keys import check_key
-from .ungrouped import order_ungrouped
 
 RETRY_DELAY_S: Final = 0.1
 
 
 async def serve_waiting_calls(
-    context: NodeContext, vhost: str, request: waiting_calls.Request
-) -> waiting_calls.Reply:
+    context: NodeContext, vhost: str, request: waiting_calls.CheckKey
+) -> waiting_calls.CheckedKey:
     """Answer a client.
 
     Raises:
@@ -31,9 +30,7 @@ async def serve_waiting_calls(
     with trio.move_on_after(REQUEST_TIMEOUT_S):
         while True:
             try:
-                if isinstance(request, waiting_calls.CheckKey):
-                    return await check_key(context, vhost, request)
-                return await order_ungrouped(context, vhost, request)
+                return await check_key(context, vhost, request)
             except LeaderTooOld as error:
                 raise errors.precondition_failed(error.text) from None
             except OperationError as error:

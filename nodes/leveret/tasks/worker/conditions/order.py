@@ -3,8 +3,8 @@
 A call holds what a condition has taken while it waits for the later ones. So all calls take things
 in one order, and what others need most comes last:
 
-1. The due time, the rate and the asyncio loop are mere waits. A call that lacks its ordered group
-   goes no further here. A unique key holds up only the calls with that key, which hold nothing yet.
+1. A call that lacks its ordered group fails. The due time, the rate and the asyncio loop are mere
+   waits. A unique key holds up only the calls with that key, which hold nothing yet.
 2. A place for an isolated call comes before the permits, which other workers could use meanwhile.
    A call that needs one joins no batch.
 3. A batch takes one slot for all its calls, and lends it to each. They wait for nothing else. A
@@ -16,7 +16,6 @@ in one order, and what others need most comes last:
 from collections.abc import Awaitable, Callable
 from functools import cache, partial
 
-from leveret.tasks.calls.message_groups import GROUP_HEADER
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.execution.runner import TaskResult
@@ -33,7 +32,6 @@ class StartConditions:
     def __init__(
         self,
         *,
-        groups: group.GroupJoiner,
         unique_keys: unique_key.UniqueKeyManager,
         batcher: batch.Batcher,
         suspects: SuspectReporter,
@@ -41,8 +39,8 @@ class StartConditions:
         slot_runner: slot.SlotRunner,
     ) -> None:
         order: dict[str, Callable[[Proceed, Start], Awaitable[TaskResult]]] = {
+            "group": group.refuse,
             "due_time": due_time.wait_until_due,
-            "group": groups.join,
             "unique_key": unique_keys.hold,
             "rate": rate.RateLimiter().wait_for_turn,
             "asyncio_loop": asyncio_loop.wait_for_loop,
@@ -92,8 +90,8 @@ class StartConditions:
         may_wait = bool(request.eta or has_key or rates[task.name])
         may_be_blocked = may_wait or start.worker.asyncio_loop.is_blocked
         return self._build(
+            group=bool(task.ordered_by) and group.is_missing(start.attempt),
             due_time=request.eta is not None,
-            group=bool(task.ordered_by) and GROUP_HEADER not in request.headers,
             unique_key=has_key,
             rate=may_wait,
             asyncio_loop=may_be_blocked and task.is_async and start.action is not Action.FAIL,
