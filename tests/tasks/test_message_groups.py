@@ -5,13 +5,13 @@ from dataclasses import dataclass
 import pytest
 import trio
 
-from leveret.client.capabilities import Capabilities
 from leveret.tasks import App
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_headers
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker.conditions import permits
 from leveret.testing.tasks import worker
+from tests.support.like_rabbitmq import hide_extensions
 from tests.support.tasks.workers import Farm, all_of
 
 
@@ -85,7 +85,7 @@ def test_invalid_group_options_are_refused(options, text):
 async def test_a_worker_refuses_to_start_if_the_broker_would_not_keep_the_order(
     leveret_broker, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr(Capabilities, "is_leveret", False)
+    hide_extensions(monkeypatch)
     farm = Farm(leveret_broker.url, ordered_by="hare")
 
     with pytest.raises((ImproperlyConfigured, ExceptionGroup)) as raised:
