@@ -1,7 +1,8 @@
 """An option holds however a call is sent, and for as long as its function runs."""
 
 import threading
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
+from dataclasses import replace
 from itertools import groupby
 from uuid import NAMESPACE_OID, uuid3
 
@@ -12,7 +13,8 @@ from leveret.client import Properties, connect
 from leveret.extensions.revocations import Revoke, Revoked
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.tasks import App, chord, group
-from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
+from leveret.tasks.config import dialects
+from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError, TaskRevokedError
 from leveret.tasks.routing import Queue
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
@@ -123,6 +125,33 @@ async def test_a_call_by_name_fails_if_its_key_cannot_be_computed(
     async with web.open(), worker(farm.app(), farm.url):
         with pytest.raises(InvalidTaskError, match=option):
             await (await web.signature("feed", ("bob",)).send())
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize(
+    ("dialect", "own", "wait_s", "run_count"),
+    [
+        (dialects.LEVERET, None, 30, 1),
+        (dialects.LEVERET, None, 90, 0),
+        (dialects.LEVERET, 120, 90, 1),
+        (replace(dialects.LEVERET, ignores_expires_by_name=True), None, 90, 1),
+    ],
+)
+async def test_a_call_by_name_expires_when_its_task_says(
+    leveret_broker, autojump_clock, monkeypatch, dialect, own, wait_s, run_count
+):
+    monkeypatch.setattr(dialects, "current", dialect)
+    farm = Farm(leveret_broker.url, expires=60)
+    web = stranger(farm.url)
+
+    async with web.open():
+        result = await web.call_async(web.signature("feed", ("bob",)), expires=own)
+        await trio.sleep(wait_s)
+        async with worker(farm.app(), farm.url):
+            with nullcontext() if run_count else pytest.raises(TaskRevokedError, match="expired"):
+                await result
+
+    assert run_count == len(farm.begun)
 
 
 async def test_each_tenant_has_its_own_values_of_unique_key(leveret_broker, autojump_clock):

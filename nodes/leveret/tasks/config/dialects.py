@@ -38,6 +38,7 @@ class Dialect:
     applies_function_options: bool
     binds_wrapped_function: bool
     checks_only_own_time_limits: bool
+    ignores_expires_by_name: bool
     backs_off_whole_seconds: bool
     countdown_overrides_eta: bool
     retry_limit_stops_autoretry: bool

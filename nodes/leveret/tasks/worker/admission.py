@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from copy import copy
+from datetime import UTC, datetime
+from typing import Any
 
 from leveret.client import Message, lowlevel
 from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import retry_headers
+from leveret.tasks.config import dialects
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.task import Task
 
 from .attempt import Attempt
 from .claim import StartClaim
@@ -89,6 +93,8 @@ class Admission:
             "redelivered": delivery.redelivered or is_resent,
         }
         task = self._worker.app.tasks.find(request.task)
+        if task is not None and message.BY_NAME_HEADER in delivery.headers:
+            _apply_default_expiry(task, request, delivery.headers[message.BY_NAME_HEADER])
         self._ownership.record_delivery(request, delivery, can_run=task is not None)
         if task is None:
             raise UnknownTask(request)
@@ -173,3 +179,18 @@ class Admission:
         if is_limited and remaining_s < POSTPONE_MIN_S:
             return self._cluster_limiter.overflow_delay_s(attempt)
         return max(remaining_s, 0.0)
+
+
+def _apply_default_expiry(task: Task[..., Any, Any], request: Request, sent_ms: Any) -> None:
+    """Give a call by name the task's `expires`, which its caller couldn't know.
+
+    Raises:
+        InvalidMessage: the option or the call's time is invalid.
+    """
+    if request.expires or task.expires is None or dialects.current.ignores_expires_by_name:
+        return
+    try:
+        sent_at = datetime.fromtimestamp(sent_ms / 1000, UTC)
+        request.expires = message.parse_time_option("expires", task.expires, sent_at)
+    except Exception as error:  # messages are untrusted
+        raise InvalidMessage(error) from error
