@@ -12,7 +12,7 @@ from shop import BROKER_URL, Order, Receipt, app, save_order, ship
 
 from leveret.client import ClientError, Consumer, Message, connect
 from leveret.tasks.exceptions import OperationalError
-from leveret.tasks.workflows import UnknownRun
+from leveret.tasks.workflows import RunEnded, UnknownRun
 
 views: Counter[str] = Counter()
 
@@ -88,3 +88,5 @@ async def report_payment(order_id: UUID) -> None:
             await ship.run(str(order_id)).signal_async("paid")
     except UnknownRun:
         raise HTTPException(404, "this order has no shipment") from None
+    except RunEnded:
+        raise HTTPException(409, "this order no longer waits for a payment") from None

@@ -3,7 +3,7 @@
 import pytest
 
 from leveret.tasks import WorkflowRuns
-from leveret.tasks.workflows import Cancelled
+from leveret.tasks.workflows import Cancelled, RunEnded
 from tests.size.aging.installation import API_URL, repeats
 
 
@@ -30,8 +30,10 @@ def runs(site):
     assert "RUNNING" == run.status()
     assert 1 == run.update("go", 1)
     waiting.run(name).result()
-    run.signal("late")
-    run.cancel()
+    with pytest.raises(RunEnded):
+        run.signal("late")
+    with pytest.raises(RunEnded):
+        run.cancel()
 
 
 @repeats(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from functools import partialmethod
 from unittest.mock import patch
@@ -16,6 +16,7 @@ from leveret.client import Channel, Connection, ConnectionClosed, connect
 from leveret.tasks import App
 from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import activation
+from tests.support.http_api import managed
 
 ABSENCES = ("long cut", "freeze")
 """The ways to be away until another worker has taken over."""
@@ -127,6 +128,22 @@ class Life:
         finally:
             self.is_absent = False
             come_back()
+
+
+@asynccontextmanager
+async def workers(app):
+    """Run a node. Yield a function that starts a worker, and the HTTP API."""
+
+    async def start_worker():
+        await nursery.start((life := Life(app)).run)
+        return life
+
+    async with managed() as here:
+        app.conf.broker_url = here.cluster.url
+        async with app.open(), trio.open_nursery() as nursery:
+            with trio.fail_after(300):
+                yield start_worker, here.api
+            nursery.cancel_scope.cancel()
 
 
 @contextmanager

@@ -8,7 +8,7 @@ import trio
 from leveret.tasks import signals
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.workflows import TimedOut, current_step
-from tests.tasks.workflows.test_owners import workers
+from tests.tasks.workflows.lives import workers
 
 pytestmark = pytest.mark.usefixtures("_virtual_time")
 

@@ -10,26 +10,9 @@ from leveret.tasks.workflows import Cancelled, current_step
 from leveret.tasks.workflows.attempt import Attempt
 from leveret.tasks.workflows.writer import RunWriter
 from leveret.testing.tasks import worker as embedded_worker
-from tests.support.http_api import managed
-from tests.tasks.workflows.lives import Life, at_each_write
+from tests.tasks.workflows.lives import at_each_write, workers
 
 pytestmark = pytest.mark.usefixtures("_virtual_time")
-
-
-@asynccontextmanager
-async def workers(app):
-    """Run a node. Yield a function that starts a worker, and the HTTP API."""
-
-    async def start_worker():
-        await nursery.start((life := Life(app)).run)
-        return life
-
-    async with managed() as here:
-        app.conf.broker_url = here.cluster.url
-        async with app.open(), trio.open_nursery() as nursery:
-            with trio.fail_after(300):
-                yield start_worker, here.api
-            nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager

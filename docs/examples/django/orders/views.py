@@ -2,7 +2,7 @@ from django.db import transaction
 from django.http import Http404, JsonResponse
 from django.views.decorators.http import require_POST
 
-from leveret.tasks.workflows import UnknownRun
+from leveret.tasks.workflows import RunEnded, UnknownRun
 
 from .models import Order
 from .tasks import export, review, send_receipt
@@ -23,6 +23,8 @@ def approve(request, pk):
         review.run(f"order-{pk}").signal("approved")
     except UnknownRun:
         raise Http404 from None
+    except RunEnded:
+        return JsonResponse({"error": "the review has ended"}, status=409)
     return JsonResponse({})
 
 

@@ -52,8 +52,8 @@ class UnknownRun(CeleryError, LookupError):
         )
 
 
-class RunEnded(UnknownRun):
-    """The run has ended, so it can't get a signal or a cancel. Later, it is only unknown."""
+class RunEnded(CeleryError):
+    """The run has ended, so it can't get a signal or a cancel."""
 
     @classmethod
     def before(cls, run: str, what: str, state: str) -> RunEnded:
