@@ -21,9 +21,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.actors import is_time_slice_used_up, tell
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated.key_index import hash_key
-from leveret.task_protocol import lifetimes, states
-from leveret.task_protocol.result_reader import Report
-from leveret.task_protocol.results import NOT_A_TASK_HEADER, SAVED
+from leveret.broker.result_traits import ABANDONED_MS, KEEP_NAME, ResultTraits
 
 from .incremental import StepPacer
 from .key_indexer import BATCH_MESSAGES_MAX
@@ -43,11 +41,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 DAY_MS: Final = 86_400_000
-ABANDONED_MS: Final = lifetimes.ABANDONED_S * 1000
 STEPS_PER_WAIT: Final = 256
 """A long wait is rounded up by at most this fraction, so that many records share one time."""
 SAMPLED_RECORDS: Final = 8
-_KEEP_NAME: Final = lifetimes.KEEP_HEADER.encode()
 _VALUE_BYTES: Final = {b"b": 1, b"B": 1, b"s": 2, b"u": 2, b"I": 4, b"i": 4}
 """The size of an integer in a table, by its type. The others have 8 bytes."""
 
@@ -104,14 +100,15 @@ class ResultExpiry:
     def on_indexed(self, message: KeyedMessage) -> None:
         """Note a new record's time. Most records repeat the previous one, and aren't decoded."""
         field = b""
-        if (at := message.header.find(_KEEP_NAME)) >= 0:
-            at += len(_KEEP_NAME)
+        if (at := message.header.find(KEEP_NAME)) >= 0:
+            at += len(KEEP_NAME)
             field = message.header[at : at + 1 + _VALUE_BYTES.get(message.header[at : at + 1], 8)]
         if message.key and field != self._seen_field:
             if self._seen_field is None:
                 self._cursor_due_ms = None
             self._seen_field = field
-            self._note_time(lifetimes.kept_ms(message.headers) or self._default_ms)
+            headers = message.headers if field else {}
+            self._note_time(ResultTraits(headers).keep_ms(self._default_ms))
 
     def _note_time(self, keep_ms: float) -> None:
         if keep_ms < self._shortest_ms:
@@ -180,25 +177,20 @@ class ResultExpiry:
         message = self._indexer.read(sequence)
         if message is None or message.is_tombstone:  # the indexer removes tombstones
             return
-        headers = message.headers
-        report = Report.from_headers(headers)
+        record = ResultTraits(message.headers)
         now_ms = self._log.now_ms()
         start_ms = self._arrival_ms(sequence, now_ms)
-        keep_ms = lifetimes.kept_ms(headers)
-        if keep_ms is None:
-            # Nodes report cancels for operators too, and then know no app.
-            least_ms = ABANDONED_MS if report.state == states.REVOKED else 0
-            keep_ms = max(self._default_ms, least_ms)
+        keep_ms = record.keep_ms(self._default_ms)
         if message.key:
             self._note_time(keep_ms)
         is_last_sign = False
-        if not _is_end(report):
-            newest = yield from self._newest_report(message.key, sequence)
-            if newest is None or not newest.replaces(report):
+        if not record.is_end:
+            newest = yield from self._newest_record(message.key, sequence)
+            if newest is None or not newest.replaces(record):
                 is_last_sign = True
-                start_ms = max(start_ms, lifetimes.due_ms(headers))
+                start_ms = max(start_ms, record.due_ms)
                 keep_ms += ABANDONED_MS
-            elif _is_end(newest):
+            elif newest.is_end:
                 return  # it goes with that end
             else:  # It is only history, which an endless task must not pile up.
                 keep_ms = max(keep_ms, DAY_MS)
@@ -207,29 +199,29 @@ class ResultExpiry:
                 keep_ms = min(keep_ms, now_ms - start_ms + max(keep_ms - ABANDONED_MS, DAY_MS))
             self._visit_later(sequence, start_ms + keep_ms, now_ms)
             return
-        if is_last_sign and NOT_A_TASK_HEADER not in headers:
+        if is_last_sign and record.is_of_call:
             self._abandoned_count += 1
             self._abandoned_example = message.key
-        if message.key and (_is_end(report) or is_last_sign):
-            yield from self._expire_replaced(message.key, sequence, report)
+        if message.key and (record.is_end or is_last_sign):
+            yield from self._expire_replaced(message.key, sequence, record)
         self._expired.add(sequence)
 
-    def _newest_report(self, key: bytes, after: int) -> Generator[None, None, Report | None]:
-        """Return the report of a key's newest record, if that is later than `after`."""
+    def _newest_record(self, key: bytes, after: int) -> Generator[None, None, ResultTraits | None]:
+        """Return a key's newest record, if that is later than `after`."""
         stop: int | None = self._indexer.next_sequence
         while stop and (stop := self._indexer.last_candidate(hash_key(key), stop)) and stop > after:
             message = self._indexer.read(stop)
             if message is not None and message.key == key:
-                return Report.from_headers(message.headers)
+                return ResultTraits(message.headers)
             yield
         return None
 
-    def _expire_replaced(self, key: bytes, sequence: int, report: Report) -> Iterator[None]:
+    def _expire_replaced(self, key: bytes, sequence: int, record: ResultTraits) -> Iterator[None]:
         """Remove the earlier records that would become the call's state without this one."""
         for earlier in self._indexer.candidates(hash_key(key), 0, sequence):
             message = self._indexer.read(earlier)
             is_same_key = message is not None and message.key == key and not message.is_tombstone
-            if message and is_same_key and report.replaces(Report.from_headers(message.headers)):
+            if message and is_same_key and record.replaces(ResultTraits(message.headers)):
                 self._expired.add(earlier)
             yield
 
@@ -255,8 +247,3 @@ class ResultExpiry:
                 self._vhost,
             )
             self._abandoned_count = 0
-
-
-def _is_end(report: Report) -> bool:
-    """Return whether a record's time counts from now on. It does for all that are no state."""
-    return report.is_final or report.state in {SAVED, ""}

@@ -1,0 +1,49 @@
+"""Turns the headers of a result into what its stream needs to know in order to expire it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from leveret.task_protocol import lifetimes, states
+from leveret.task_protocol.result_reader import Report
+from leveret.task_protocol.results import NOT_A_TASK_HEADER, SAVED
+
+ABANDONED_MS: Final = lifetimes.ABANDONED_S * 1000
+KEEP_NAME: Final = lifetimes.KEEP_HEADER.encode()
+"""The name of the header with a record's time."""
+
+
+class ResultTraits:
+    """One record of the result stream."""
+
+    __slots__ = ("_headers", "_report")
+
+    def __init__(self, headers: Mapping[str, object]) -> None:
+        self._headers = headers
+        self._report = Report.from_headers(headers)
+
+    @property
+    def is_end(self) -> bool:
+        """Whether its time counts from its arrival. It does for all records that are no state."""
+        return self._report.is_final or self._report.state in {SAVED, ""}
+
+    @property
+    def is_of_call(self) -> bool:
+        """Whether it is a call's state, and not, for example, a run's progress."""
+        return NOT_A_TASK_HEADER not in self._headers
+
+    @property
+    def due_ms(self) -> int:
+        """When its call is due, or 0."""
+        return lifetimes.due_ms(self._headers)
+
+    def keep_ms(self, default_ms: float) -> float:
+        """Return the time that its app asks for, which may be infinite."""
+        # Nodes report cancels for operators too, and then know no app.
+        least_ms = ABANDONED_MS if self._report.state == states.REVOKED else 0
+        return lifetimes.kept_ms(self._headers) or max(default_ms, least_ms)
+
+    def replaces(self, earlier: ResultTraits) -> bool:
+        """Return whether readers prefer it to an earlier record of its key."""
+        return self._report.replaces(earlier._report)
