@@ -35,6 +35,7 @@ async def test_each_element_becomes_a_message_with_its_number_and_the_count(auto
     ("body", "kind", "elements"),
     [
         (b"\xef\xbb\xbf[1,2]", None, [b"1", b"2"]),
+        ("[1]".encode("utf-16"), "application/json", [b"1"]),
         (b"a\r\n\nb\n", None, [b"a", b"b"]),
         (b'{"a":1}\n{"a":2}\n', "application/x-ndjson", [b'{"a":1}', b'{"a":2}']),
         (b"[1,2]\n", "application/x-ndjson; charset=utf-8", [b"[1,2]"]),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from functools import cached_property
 from typing import Any, Final, NamedTuple
@@ -244,9 +245,9 @@ def is_json(body: bytes) -> bool:
 
 
 def decode_text(body: bytes) -> str | None:
-    """Return a body as text, or None if it isn't UTF-8."""
+    """Decode a body as `json.loads` would, or return None if it isn't text."""
     try:
-        return body.decode("utf-8-sig")
+        return body.decode(json.detect_encoding(body))
     except UnicodeDecodeError:
         return None
 
