@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
+from leveret.extensions import requests
 from leveret.extensions.revocations import Revoke, Revoked
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.tasks import App, chord, group
@@ -324,7 +325,29 @@ async def test_a_running_call_keeps_its_key_when_its_queue_is_deleted(
         first = await app.tasks["feed"].send("bob")
         await trio.sleep(1)
         await link.channel.delete_queue("celery")
+        await trio.sleep(0.1)
         assert first == await app.tasks["feed"].send("bob")
+
+
+@pytest.mark.parametrize(("acks_late", "expected"), [(True, []), (False, ["Announce"])])
+async def test_a_call_without_a_duplicate_is_announced_only_in_place_of_its_message(
+    leveret_broker, autojump_clock, monkeypatch, acks_late, expected
+):
+    farm = Farm(leveret_broker.url, unique="hare", acks_late=acks_late)
+    app = farm.app()
+    asked = []
+    decode = requests.decode_request
+
+    def record(encoded):
+        asked.append(type(request := decode(encoded)).__name__)
+        return request
+
+    async with app.open(), worker(farm.app(), farm.url):
+        await (await app.tasks["other"].send())
+        monkeypatch.setattr(requests, "decode_request", record)
+        await (await app.tasks["feed"].send("bob", 0.5))
+
+    assert expected == [name for name in asked if name in {"Announce", "CheckKey"}]
 
 
 async def test_a_key_is_free_soon_after_a_worker_has_died_with_an_acknowledged_call(

@@ -154,7 +154,7 @@ async def release_key(
 async def remove_late_marker(
     channel: OperationChannel, key: str, id_: str, kept_ttl_ms: int
 ) -> None:
-    """Remove the caller's marker, which may be before or after the worker's first one.
+    """Remove the markers that outlast the worker's. The caller's may come after its first one.
 
     The last marker is never fetched, or the key would look abandoned if this process stalled.
 
@@ -168,7 +168,6 @@ async def remove_late_marker(
             properties = marker.properties
             if properties.correlation_id == id_ and properties.expiration != str(kept_ttl_ms):
                 await channel.ack(marker)
-                break
 
 
 async def declare_key_queue(

@@ -116,6 +116,9 @@ class Worker(WorkerState):
     pid: the process to send signals to, if it isn't this one.
     """
 
+    _unique_keys: unique_key.UniqueKeyManager
+    """Set once the worker has connected."""
+
     def __init__(
         self,
         app: App,
@@ -386,6 +389,7 @@ class Worker(WorkerState):
             is_revoked=self.is_revoked,
         )
         unique_keys = unique_key.UniqueKeyManager(self, transport, background, ownership)
+        self._unique_keys = unique_keys
         limiter = permits.ClusterLimiter(self, transport, background)
         admission = Admission(
             self,
@@ -550,6 +554,7 @@ class Worker(WorkerState):
                                     lambda message: mailbox.send(Delivered(message, queue.name))
                                 )
                         except ConsumerCancelled:
+                            self._unique_keys.on_queue_deleted(queue.name)
                             log.warning(
                                 "queue %s was deleted, so the worker declares it again", queue.name
                             )

@@ -57,8 +57,6 @@ RENEWED_KEY_TTL_MS: Final = 60_000
 worker dies, a broker that can't check for the call frees the key after this time."""
 LATE_MARKER_DELAY_S: Final = 1.0
 """When to look again for the caller's marker, if the task has started before it was stored."""
-ANNOUNCE_DELAY_S: Final = 0.1
-"""Shorter calls aren't announced. Until then, only the message shows that the call exists."""
 RETRY_DELAY_S: Final = 0.5
 RETRY_DELAY_MAX_S: Final = 5.0
 """The maximum delay between checks of whether a key is free."""
@@ -97,6 +95,8 @@ class UniqueKeyManager:
         self._background = background
         self._lines = WeakValueDictionary[str, _Line]()
         self._waiting_count = 0
+        self._unannounced: dict[Attempt, str] = {}
+        """The key of each call whose message shows that it exists."""
 
     async def hold(self, proceed: Proceed, start: Start) -> TaskResult:
         """Keep a call's key while the call waits and runs, or have it freed just before the run."""
@@ -121,6 +121,14 @@ class UniqueKeyManager:
             return await proceed(start)
         finally:
             renewal.cancel()
+            key = self._unannounced.pop(attempt, None)
+            if key is not None and abandoned.is_running(request):
+                self._start_announcing(attempt, key)
+
+    def on_queue_deleted(self, queue: str) -> None:
+        """Keep the keys of the calls that go on although their messages are gone."""
+        for attempt in [one for one in self._unannounced if one.queue == queue]:
+            self._start_announcing(attempt, self._unannounced.pop(attempt))
 
     async def _acquire(self, attempt: Attempt, renewal: trio.CancelScope) -> None:
         """Make sure that a task holds its key before it runs, and keep the key alive.
@@ -136,18 +144,22 @@ class UniqueKeyManager:
             if not await self._wait_for_key(attempt, key):
                 del request.headers[KEY_HEADER]
                 return
-            was_marked = True
-            ttl_ms = _key_ttl_ms(request)
-            if not attempt.facts.acks_late:  # it isn't redelivered if this worker dies
-                was_marked = await self._transport.channel.purge_queue(key) > 0
-                ttl_ms = RENEWED_KEY_TTL_MS
+            acks_late = attempt.facts.acks_late
+            is_leveret = self._transport.connection.capabilities.is_leveret
+            has_late_marker = not acks_late
+            if is_leveret and acks_late:
+                self._unannounced[attempt] = key
+            elif is_leveret:
+                await self._start_announcing(attempt, key).wait()
+            elif not acks_late:
+                has_late_marker = not await self._transport.channel.purge_queue(key)
+            # A call that is acknowledged early isn't redelivered if this worker dies.
+            ttl_ms = _key_ttl_ms(request) if acks_late else RENEWED_KEY_TTL_MS
             await self._mark(request, ttl_ms)
             # Only the program's own `unique_for` may free a key while its task runs.
-            if not attempt.facts.acks_late or ttl_ms == DEFAULT_TTL_S * 1000:
-                renew = partial(self._renew_periodically, request, ttl_ms, was_marked=was_marked)
-                self._background.start_soon(renew, renewal)
-            if self._transport.connection.capabilities.is_leveret:
-                await self._start_announcing(attempt, key)
+            if not acks_late or ttl_ms == DEFAULT_TTL_S * 1000:
+                renew = partial(self._renew_periodically, has_late_marker=has_late_marker)
+                self._background.start_soon(renew, request, ttl_ms, renewal)
         except ClientError as error:
             log.warning(
                 "could not check whether task %s is a duplicate, so the task goes back to its "
@@ -202,8 +214,8 @@ class UniqueKeyManager:
                 lambda channel: acquire_key(channel, key, request.id)
             )
 
-    async def _start_announcing(self, attempt: Attempt, key: str) -> None:
-        """Tell the key's queue that a call exists, even if its message is acknowledged or lost."""
+    def _start_announcing(self, attempt: Attempt, key: str) -> trio.Event:
+        """Tell the key's queue that a call without a message exists. The event says it knows."""
         ended = attempt.ended = trio.Event()
         is_announced = trio.Event()
 
@@ -215,12 +227,9 @@ class UniqueKeyManager:
                 nursery.cancel_scope.cancel()
 
         self._background.start_soon(announce_until_end)
-        if not attempt.facts.acks_late:
-            await is_announced.wait()
+        return is_announced
 
     async def _announce(self, attempt: Attempt, key: str, is_announced: trio.Event) -> None:
-        if attempt.facts.acks_late:
-            await trio.sleep(ANNOUNCE_DELAY_S)
         session = new_id()
         digest = digest_of(attempt.request.id)
         try:
@@ -265,11 +274,11 @@ class UniqueKeyManager:
         await self._transport.send(marker, owner=self._ownership.claim_for(request))
 
     async def _renew_periodically(
-        self, request: Request, ttl_ms: int, scope: trio.CancelScope, *, was_marked: bool
+        self, request: Request, ttl_ms: int, scope: trio.CancelScope, *, has_late_marker: bool
     ) -> None:
         key = str(request.headers[KEY_HEADER])
         with scope:
-            if not was_marked:
+            if has_late_marker:
                 await trio.sleep(LATE_MARKER_DELAY_S)
                 with suppress(ClientError):  # then the key lasts for `unique_for` after a crash
                     await self._mark(request, ttl_ms)
