@@ -17,6 +17,8 @@ from leveret.tasks import App, chord, group
 from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError, TaskRevokedError
 from leveret.tasks.routing import Queue
+from leveret.tasks.worker.crash_journal import CrashJournal
+from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 from tests.support.tasks.workers import Farm, all_of, mortal_worker
@@ -399,6 +401,26 @@ async def test_a_call_counts_while_the_nodes_restart(autojump_clock, node_count,
         await result
 
     assert (1, 2) == (farm.most, len(farm.begun))
+
+
+async def test_a_crash_report_returns_the_permits_with_the_calls(leveret_broker, autojump_clock):
+    farm = Farm(leveret_broker.url, at_most=1)
+    app = farm.app()
+    journal = CrashJournal()
+
+    async with app.open():
+        async with mortal_worker(farm.app(), farm.url, record=journal):
+            await (await app.tasks["feed"].send("bob", 0))
+            await app.tasks["feed"].send("bob", 100)
+            await trio.sleep(1)
+            report = journal.collect_report("signal 9")
+        assert 2 == len(report.sessions)  # those of the queue, and of the one permit that is held
+        report.suspects.clear()  # or the call would need a child process
+        await connect_and_publish_crash_report([farm.url], report)
+        async with mortal_worker(farm.app(), farm.url):
+            await trio.sleep(3)
+
+    assert 3 == len(farm.begun)
 
 
 @pytest.mark.slow

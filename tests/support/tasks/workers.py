@@ -11,12 +11,12 @@ from tests.tasks.kills import Connections
 
 
 @asynccontextmanager
-async def mortal_worker(app, url):
+async def mortal_worker(app, url, **options):
     """A worker that is killed at the end of the block: no goodbye, nothing given back."""
     connections = Connections()
     async with trio.open_nursery() as nursery:
         with trio.CancelScope() as scope:
-            async with worker(app, url, connect_to=connections.dial) as made:
+            async with worker(app, url, connect_to=connections.dial, **options) as made:
                 yield made
                 scope.cancel()
                 for connection in connections.made:

@@ -6,7 +6,7 @@ dies, its successor learns from the journal:
 - which tasks may have caused the crash,
 - which tasks were acknowledged early, so that nobody else will report their failure,
 - which results reached their callers but aren't stored yet. Those tasks must not run again.
-- the sessions of its consumers, whose deliveries needn't wait for it any longer.
+- the sessions of its consumers, whose tasks and permits needn't wait for it any longer.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ from __future__ import annotations
 import json
 import pickle
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import islice
 from mmap import mmap
 from typing import Final
 
@@ -32,6 +35,7 @@ _SLOT_HEADER_BYTES: Final = 5
 SESSIONS_MAX: Final = 800
 """How many sessions fit into a slot. After a crash, older ones wait out their grace period."""
 _SESSIONS_OFFSET: Final = (SLOT_COUNT + 1) * SLOT_BYTES
+_PERMITS_OFFSET: Final = _SESSIONS_OFFSET + SLOT_BYTES
 _STARTING, _LISTENING, _READY, _STOPPED = range(4)
 _FREE, _RUNNING, _REPLIED = range(3)
 
@@ -72,8 +76,10 @@ class CrashJournal:
 
     def __init__(self) -> None:
         # Slot 0 holds the worker's state and URLs.
-        self._memory = mmap(-1, _SESSIONS_OFFSET + SLOT_BYTES)
+        self._memory = mmap(-1, _PERMITS_OFFSET + SLOT_BYTES)
         self._sessions: deque[tuple[str, str]] = deque(maxlen=SESSIONS_MAX)
+        self._permits: dict[tuple[str, str], None] = {}
+        """The queue and session name of each permit that the worker holds."""
         self._free_offsets = [slot * SLOT_BYTES for slot in range(SLOT_COUNT, 0, -1)]
         self._offset_by_request: dict[int, int] = {}
         """The offset of each task's slot, by the `id()` of its request."""
@@ -119,6 +125,20 @@ class CrashJournal:
         """Record the session of a resumable consumer."""
         self._sessions.append((queue, session))
         self._write_slot(_SESSIONS_OFFSET, pickle.dumps(list(self._sessions)))
+
+    @contextmanager
+    def holding_permit(self, queue: str, session: str) -> Iterator[None]:
+        """Record the session that holds a permit, for the length of the block."""
+        self._permits[queue, session] = None
+        self._write_permits()
+        try:
+            yield
+        finally:
+            del self._permits[queue, session]
+            self._write_permits()
+
+    def _write_permits(self) -> None:
+        self._write_slot(_PERMITS_OFFSET, pickle.dumps(list(islice(self._permits, SESSIONS_MAX))))
 
     def _read_slot(self, offset: int) -> bytes:
         size = int.from_bytes(self._memory[offset + 1 : offset + _SLOT_HEADER_BYTES])
@@ -189,9 +209,10 @@ class CrashJournal:
                 if key and pickled:
                     report.acknowledged_runs.add(key.decode())
             self._memory[offset] = _FREE
-        if sessions := self._read_slot(_SESSIONS_OFFSET):
-            report.sessions = pickle.loads(sessions)  # noqa: S301 - written by our own process
-        self._memory[_SESSIONS_OFFSET] = _FREE
+        for offset in (_PERMITS_OFFSET, _SESSIONS_OFFSET):
+            if sessions := self._read_slot(offset):
+                report.sessions += pickle.loads(sessions)  # noqa: S301 - written by our own process
+            self._memory[offset] = _FREE
         self._memory[0] = _STARTING
         return report
 

@@ -390,7 +390,7 @@ class Worker(WorkerState):
         )
         unique_keys = unique_key.UniqueKeyManager(self, transport, background, ownership)
         self._unique_keys = unique_keys
-        limiter = permits.ClusterLimiter(self, transport, background)
+        limiter = permits.ClusterLimiter(self, transport, background, self._journal)
         admission = Admission(
             self,
             transport,

@@ -38,6 +38,7 @@ from leveret.client import (
     NotFound,
     Properties,
     TransactionLost,
+    lowlevel,
 )
 from leveret.client.capabilities import Capabilities
 from leveret.task_protocol import clock
@@ -67,6 +68,7 @@ from leveret.tasks.task import Task
 from leveret.tasks.worker import abandoned
 from leveret.tasks.worker.attempt import Attempt, revoked_result
 from leveret.tasks.worker.batched_lookup import lookup_channel
+from leveret.tasks.worker.crash_journal import CrashJournal
 from leveret.tasks.worker.events import REASON_EXPIRED
 from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.worker_state import WorkerState
@@ -237,8 +239,13 @@ class ClusterLimiter:
     """
 
     def __init__(
-        self, worker: WorkerState, transport: AsyncTransport, nursery: trio.Nursery
+        self,
+        worker: WorkerState,
+        transport: AsyncTransport,
+        nursery: trio.Nursery,
+        journal: CrashJournal | None,
     ) -> None:
+        self._journal = journal
         self._worker = worker
         self._transport = transport
         self._nursery = nursery
@@ -420,6 +427,9 @@ class ClusterLimiter:
                         await self._reset_pool(pool)
                         continue
                     if permit.try_take_slot():
+                        if self._journal is not None and token.is_resumable:
+                            session = lowlevel.delivery_claim(token).session
+                            stack.enter_context(self._journal.holding_permit(queue, session))
                         cleanup = permit.cleanup.push_async_exit(stack.pop_all())
                         permit.held.append(HeldPermit(pool, channel, deliveries, token, cleanup))
                         return
