@@ -31,6 +31,7 @@ SMALL_CAPS = (
     SMALL_CACHES
     | dict.fromkeys(
         (
+            "_NUMBERED_IDS_MAX",
             "_TEMPLATE_CACHE_MAX",
             "deletions.DELETIONS_MAX",
             "drops.SUBJECTS_MAX",

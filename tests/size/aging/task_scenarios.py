@@ -76,7 +76,6 @@ def canvases(site):
 
 
 @repeats(
-    App="keep_result look_up forget_result",
     AsyncResult="""exists ready successful failed maybe_throw forget collect get_leaf iterdeps
     build_graph""",
     GroupResult="""save restore delete get iterate iter_native ready waiting successful failed

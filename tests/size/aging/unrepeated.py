@@ -13,7 +13,7 @@ UNREPEATED = {
     },
     "only builds or reads a value": {
         "tasks": "allow_join_result bugreport maybe_signature signature uuid",
-        "App": "broker_urls bugreport build_unsent frozen gen_task_name now signature",
+        "App": "broker_urls bugreport gen_task_name now signature",
         "AsyncResult": "as_list as_tuple",
         "Broadcast": "bind from_dict",
         "Connection": "statistics",
@@ -45,7 +45,7 @@ UNREPEATED = {
         "group": "link link_error read_inner set_immutable skew",
     },
     "is a part of a repeated operation": {
-        "App": "apply outgoing reply_to result_destination take_reply",
+        "App": "apply",
         "Task": """add_trail after_return before_start on_failure on_replace on_retry on_success
             pop_request push_request""",
         "Workflow": "begin",

@@ -23,7 +23,7 @@ from .operations import OperationChannel
 from .result_queue import RESULT_PREFETCH
 from .result_store import POLLED_STATES_MAX, StoredMessages, is_valid_key
 
-MESSAGES_PER_ACK: Final = RESULT_PREFETCH // 10
+ACKS_PER_PREFETCH: Final = 10
 """In a stream, an acknowledgement only gives credit. One for each message would wake the node."""
 IDLE_KEYS_MAX: Final = 100
 """The removal of up to this many keys may wait for the next read's request."""
@@ -129,7 +129,7 @@ class ReusableWatch:
 
     def _on_message(self, message: Message) -> None:
         self._message_count += 1
-        if not self._message_count % MESSAGES_PER_ACK:
+        if not self._message_count % (RESULT_PREFETCH // ACKS_PER_PREFETCH or 1):
             message.ack(multiple=True)
         if not self._is_in_use:
             self._remove_keys()
