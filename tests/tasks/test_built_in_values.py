@@ -2,8 +2,10 @@
 
 import json
 import math
+import random
 import time
 from collections import Counter, OrderedDict, namedtuple
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
@@ -17,7 +19,7 @@ import pytest
 from django.utils.datastructures import MultiValueDict
 from django.utils.functional import lazy
 
-from leveret.client import Retry
+from leveret.client import Retry, type_tags
 from leveret.client.core.consumer import consume_arguments
 from leveret.client.type_tags import TYPES_HEADER, ValueChanged, read_header
 from leveret.task_protocol.results import TaskMeta
@@ -107,6 +109,58 @@ def test_one_item_of_a_long_list_keeps_its_type(app, rest, last):
 
     assert value == arrived(app, value)
     assert TYPES_HEADER not in sent_call(app, value[:-1]).properties.headers
+
+
+@pytest.fixture
+def maybe(monkeypatch):
+    """Return a value or None at random. The header has no room for a tag for each."""
+    monkeypatch.setattr(type_tags, "HEADER_LENGTH_MAX", 510)
+    choose = random.Random(1).choice
+    return lambda value: choose([value, None])
+
+
+@pytest.mark.parametrize("serializer", ["json", "msgpack"])
+@pytest.mark.slow
+def test_many_rows_with_empty_columns_share_their_tags(app, maybe, serializer):
+    for make_row in (
+        lambda: maybe((1, 2)) or maybe("text"),
+        lambda: (maybe((1,)), maybe([2]), maybe({3: {4}}), maybe(timedelta(1)), maybe(Count.ONE)),
+        lambda: {"a": maybe((1,)), "b": maybe([(1,), (2,)]) or [], "c": maybe({1: 2}) or {}},
+        lambda: {name: maybe((1,)) for name in "abc" if maybe(name)},
+    ):
+        rows = [make_row() for _ in range(3000)]
+        value = {"rows": rows, "by_id": dict(enumerate(rows)), "few": [(1,), [2]]}
+
+        assert value == arrived(app, value, serializer=serializer)
+
+
+@pytest.mark.parametrize("dialect", [dialects.LEVERET, dialects.CELERY])
+def test_shared_tags_fit_an_annotation(app, maybe, monkeypatch, dialect):
+    monkeypatch.setattr(dialects, "current", dialect)
+
+    @app.task(shared=False)
+    def feed(rows: Sequence[tuple[Coat | None, Hare | None]]): ...
+
+    rows = [(maybe(Coat.BROWN), maybe(Hare("hazel"))) for _ in range(2000)]
+    sent = sent_call(app, rows)
+    args = message.decode(sent.properties, sent.body, ACCEPT).args
+
+    assert (rows,) == feed._convert_arguments(args, {})[0]
+
+
+@pytest.mark.parametrize(
+    ("one", "other"), [((1,), [1]), (Status.VOID, None), (Count.ONE, 1), ({1: 2}, {"1": 2})]
+)
+def test_many_items_that_only_their_tags_tell_apart_are_refused(app, maybe, one, other):
+    with pytest.raises(ValueError, match="too many items of different types"):
+        sent_call(app, [one if maybe(1) else other for _ in range(5000)])
+
+
+def test_tags_that_are_too_long_to_be_read_are_not_sent(app, monkeypatch):
+    monkeypatch.setattr(type_tags, "_DECOMPRESSED_BYTES_MAX", 60_000)
+    value = [*[0] * 40_000, (1,)]
+
+    assert value == arrived(app, value)
 
 
 def test_yaml_keeps_tuples(app):

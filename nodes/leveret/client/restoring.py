@@ -165,6 +165,8 @@ class Restorer:
         try:
             return self.restore(data, tag, [annotation])
         except ValidationError as error:
+            if data is None and tag is not None:  # it shares the tag of the items beside it
+                return self._part(path, None, None, annotation)
             raise error.inside(path) from None
 
     def _restore_typed(self, data: Any, tag: Tag, members: list[Any], *, is_open: bool) -> Any:

@@ -119,6 +119,11 @@ def container_tag(
             tags = list(map(describe_item, value))
     else:
         return None
+    return tag_with_parts(kind, tags)
+
+
+def tag_with_parts(kind: str, tags: list[Tag | None]) -> Tag | None:
+    """Return the tag of a container whose items have these tags."""
     if not any(tags):
         return None if kind in {"list", "dict"} else Tag(kind)
     for period in (1, 2):
@@ -172,7 +177,7 @@ def write_header(tag: Tag, body: bytes) -> str:
         ValueError: the header would be too long.
     """
     text = json.dumps(_trimmed(tag), separators=(",", ":"))
-    if len(text) > _COMPRESS_ABOVE:
+    if _COMPRESS_ABOVE < len(text) <= _DECOMPRESSED_BYTES_MAX:  # no receiver would read more
         text = b64encode(zlib.compress(text.encode())).decode()
     if len(text) > HEADER_LENGTH_MAX:
         raise ValueError(

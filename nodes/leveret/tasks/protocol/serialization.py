@@ -32,6 +32,7 @@ from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
 
 from . import tagged
+from .shared_tags import compact_tag
 from .tagging import Tagger, needs_no_tags
 
 _EXACT_MARK: Final = " "
@@ -353,10 +354,15 @@ def type_headers(value: object, encoded: EncodedBody) -> dict[str, str]:
     tag = tagger.describe(value)
     if tagger.has_seen_set and serializer.keeps_order and not is_exact:  # Celery has no rule for it
         is_exact = True
-        tag = Tagger(tuple(_CUSTOM_ENCODERS), is_exact=True).describe(value)
+        tagger = Tagger(tuple(_CUSTOM_ENCODERS), is_exact=True)
+        tag = tagger.describe(value)
     if tag is None:
         return {}
-    return {TYPES_HEADER: write_header(tag, encoded.body) + (_EXACT_MARK if is_exact else "")}
+    try:
+        header = write_header(tag, encoded.body)
+    except ValueError:
+        header = write_header(compact_tag(value, tagger) or tag, encoded.body)
+    return {TYPES_HEADER: header + (_EXACT_MARK if is_exact else "")}
 
 
 def content_types(names: Iterable[str]) -> frozenset[str]:

@@ -69,6 +69,8 @@ def attach(data: Any, tag: Tag | None) -> Any:
     """Return decoded data that remembers `tag`."""
     if tag is None or type(data) not in _TAGGED_CLASSES:
         return data
+    if type(data) not in _CONTAINERS and (tag.kind == "dict" or tag.kind in SEQUENCES):
+        return data  # it shares the tag of the containers beside it
     needs_own_tag = True
     if tag.kind == "dict" and isinstance(data, dict):
         tags = tag.items(2 * len(data))
@@ -103,7 +105,7 @@ def rebuild(data: Any, tag: Tag | None) -> Any:
         step = data[1] - data[0] if len(data) > 1 else 1
         return range(data[0], data[0] + step * len(data), step) if data else range(0)
     elif tag.kind in LEAVES:
-        return convert(data, LEAVES[tag.kind])
+        return None if data is None else convert(data, LEAVES[tag.kind])
     elif (member := _find_member(data, tag)) is not None and member != data:
         return member
     return attach(data, tag)

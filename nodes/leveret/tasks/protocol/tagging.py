@@ -21,7 +21,7 @@ from leveret.client.typed_values import is_typed_class, to_plain
 
 from .tagged import SERIALIZED_WITH_TYPE, SIGNATURE_KEYS, Tagged, has_typed_parts
 
-_KEPT_TYPES: Final = PLAIN_TYPES | {bytes, datetime, date, time, UUID, Decimal}
+KEPT_TYPES: Final = PLAIN_TYPES | {bytes, datetime, date, time, UUID, Decimal}
 """The serializers restore these by themselves, except as keys."""
 _TEXT: Final = frozenset({str})
 _LIST: Final = frozenset({list})
@@ -37,7 +37,7 @@ def needs_no_tags(value: object, *, is_exact: bool) -> bool:
     keys: list[object] = []
     for one in pending:
         kind = type(one)
-        if kind in _KEPT_TYPES:
+        if kind in KEPT_TYPES:
             continue
         if kind is dict:
             keys += one
@@ -47,7 +47,7 @@ def needs_no_tags(value: object, *, is_exact: bool) -> bool:
         elif len(one) <= _SHORT_LIST_MAX:
             pending += one
         # Most long lists have items of one kind. Those need no loop in Python.
-        elif not (kinds := set(map(type, one)) - _KEPT_TYPES):
+        elif not (kinds := set(map(type, one)) - KEPT_TYPES):
             continue
         elif kinds <= sequence_types:
             pending.append(list(chain.from_iterable(_only(kinds, one))))
@@ -89,9 +89,9 @@ class Tagger:
             ValueChanged: exact tags can't restore the value.
         """
         kind: type = type(value)
-        if kind in _KEPT_TYPES:
+        if kind in KEPT_TYPES:
             return None
-        if kind is tuple and _KEPT_TYPES.issuperset(map(type, value)):
+        if kind is tuple and KEPT_TYPES.issuperset(map(type, value)):
             return _PLAIN_TUPLE if self._is_exact else None
         if kind is dict or kind is list or kind is tuple:
             return self._describe_container(value)
@@ -116,10 +116,20 @@ class Tagger:
             if self._is_exact and not _TEXT.issuperset(map(type, value)):
                 _check_keys(value)
             value = _with_listed_args(value)
-        tag = container_tag(value, self.describe, self._describe_key)
+        return self.if_needed(container_tag(value, self.describe, self.describe_key))
+
+    def if_needed(self, tag: Tag | None) -> Tag | None:
+        """Return a container's tag, unless the receiver has no use for it."""
         return tag if self._is_exact or has_typed_parts(tag) else None
 
-    def _describe_key(self, key: object) -> Tag | None:
+    def has_own_format(self, kind: type) -> bool:
+        """Return whether a class isn't described by its items, even if it is a container."""
+        return issubclass(kind, (Tagged, *self._own_formats)) or is_typed_class(kind)
+
+    def describe_key(self, key: object) -> Tag | None:
+        """Return the tag of a dictionary's key."""
+        if type(key) is str:
+            return None
         if isinstance(key, Tagged):
             return key.tag
         if is_typed_class(type(key)):
