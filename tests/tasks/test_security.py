@@ -23,7 +23,7 @@ from cryptography.x509.oid import NameOID
 from leveret.task_protocol.names import REQUEST_EXCHANGE
 from leveret.tasks import App
 from leveret.tasks.calls.dynamic_schedule import schedule_queue
-from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
+from leveret.tasks.exceptions import BackendGetMetaError, ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.schedules import as_schedule, to_wire
 from tests.support.tasks.values import Event, Refund
@@ -106,7 +106,8 @@ async def test_unsigned_tasks_and_commands_are_ignored(farm, leveret_worker, aut
             told = {"method": "pool_grow", "arguments": {"n": 7}}
             await link.channel.publish(json.dumps(told).encode(), exchange=REQUEST_EXCHANGE)
             await trio.sleep(1)
-            assert not refused.successful()
+            with pytest.raises(BackendGetMetaError):  # the refusal is signed too
+                refused.successful()
             assert 4 == made.concurrency
 
             signed = serialization.encode(told, "auth")

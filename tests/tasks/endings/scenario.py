@@ -29,6 +29,7 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import STATE_HEADER, WORKER_HEADER
 from leveret.tasks import App, chord
 from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.workflows.errors import RunEnded
 from tests.support.http_api import managed
 from tests.support.tasks.ids import counted_bytes
 from tests.tasks.kills import EPOCH, repeatable
@@ -257,7 +258,8 @@ class Scenario:
         elif way == "page":
             await self.request("POST", f"/api/tasks/%2F/{job.id}/revoke", {"terminate": terminate})
         elif way == "run":
-            await self.app.order.run(job.next_id).cancel_async(terminate=terminate)
+            with suppress(RunEnded):
+                await self.app.order.run(job.next_id).cancel_async(terminate=terminate)
         else:
             await broadcast(self.channel, "revoke", task_id=job.id, terminate=terminate)
 
