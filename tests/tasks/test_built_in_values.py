@@ -22,16 +22,20 @@ from django.utils.functional import lazy
 from leveret.client import Retry, type_tags
 from leveret.client.core.consumer import consume_arguments
 from leveret.client.type_tags import TYPES_HEADER, ValueChanged, read_header
+from leveret.task_protocol import clock
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, chord, group
+from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.calls.outbox.rows import deserialize_call, serialize_call
 from leveret.tasks.calls.outbox.stored_messages import with_reply_to
 from leveret.tasks.config import dialects
 from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.protocol.validation_errors import public_lines
+from leveret.tasks.worker.follow_ups import build_successors
 from leveret.testing.tasks import worker
 
 ACCEPT = serialization.content_types(["json", "msgpack", "yaml", "pickle"])
@@ -390,3 +394,24 @@ def test_a_retry_needs_a_zone_too(app, is_utc):
             raise self.retry(eta=datetime(2030, 1, 1))  # noqa: DTZ001
 
     assert is_utc != ("has no time zone" in str(again.apply().result))
+
+
+@pytest.mark.parametrize("is_callback", [False, True])
+@pytest.mark.parametrize("mark", ["stamp", "id"])
+def test_a_later_step_knows_when_its_canvas_was_sent(app, monkeypatch, mark, is_callback):
+    """That time decides whether the revocation of a stamp, or of an ID, applies to it."""
+    first = app.signature("echo")
+    later = app.signature("echo")
+    later.stamp(customer="hare") if mark == "stamp" else later.set(task_id="order-7")
+    call = first.set(link=later) if is_callback else first | later
+    now = datetime(2030, 1, 1, tzinfo=UTC)
+    monkeypatch.setattr(clock, "now", lambda: now)
+    [sent] = app._sender.build_row(call, OutboxRow(app), {})[0].messages
+    sent_s = now.timestamp()
+
+    now += timedelta(days=2)
+    request = message.decode(sent.properties, sent.body, ACCEPT)
+    [step] = build_successors(app, request, TaskResult("SUCCESS", 1, None, 0)).messages
+
+    assert sent_s == step.properties.headers[message.CALLED_AT_HEADER]
+    assert message.CALLED_AT_HEADER not in later.options

@@ -13,7 +13,7 @@ from leveret.tasks.runtime.current import current_call
 
 from .checks import check_call
 from .options import TASK_ATTRIBUTE_OPTIONS, reject_misspelled, validate_options
-from .own_ids import number_calls
+from .own_ids import note_call_time, number_calls
 from .plan import Plan
 from .planner import (
     add_message,
@@ -62,6 +62,8 @@ def plan_call(
         result = freeze_single_task(call, app, reply_to)
         if may_reuse_id:
             batch.own_ids = number_calls(app, call)
+        if has_callbacks:
+            note_call_time(app, call)
         if args or kwargs:
             call.take(args, kwargs)
         check_call(app, call)
@@ -73,6 +75,8 @@ def plan_call(
         check_call(app, call)
         if may_reuse_id:
             batch.own_ids = number_calls(app, call)
+        if has_callbacks or call.subtask_type is not None:
+            note_call_time(app, call)
         inherited = {} if parent is None else inherited_options(app, parent, call.options)
         if parent is not None:
             record_child(result, options)

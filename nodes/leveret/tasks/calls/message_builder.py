@@ -179,8 +179,9 @@ def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: d
     request.errbacks = as_list(options.get("link_error")) or None
     request.headers = dict(options.get("headers") or {})
     request.stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
-    if request.stamps:  # a revoked stamp is free again for much later calls
-        request.headers[message.CALLED_AT_HEADER] = int(now.timestamp())
+    called_s = options.get(message.CALLED_AT_HEADER)
+    if called_s or request.stamps:  # a revoked stamp or ID is free again for much later calls
+        request.headers[message.CALLED_AT_HEADER] = called_s or int(now.timestamp())
     for name in _UNSUPPORTED_OPTIONS.intersection(options):
         if options[name]:
             warn_once("apply_async", name)

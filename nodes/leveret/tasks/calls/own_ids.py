@@ -35,6 +35,7 @@ from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.direct_reply import was_called_recently
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.endpoint.revocations import split_keys
+from leveret.tasks.protocol.message import CALLED_AT_HEADER
 from leveret.tasks.signature import as_list, signature
 
 if TYPE_CHECKING:
@@ -68,6 +69,16 @@ def number_calls(app: App, call: Signature) -> dict[str, int]:
     return numbers
 
 
+def note_call_time(app: App, call: Signature) -> None:
+    """Tell the tasks of a frozen signature when it was sent, if a revocation depends on that.
+
+    A worker builds the messages of later steps, perhaps days after a stamp or an ID was revoked.
+    """
+    for task in _tasks_with_callbacks(app, call):
+        if task.options.get("stamped_headers") or (task.id and not is_generated_id(str(task.id))):
+            task.options.setdefault(CALLED_AT_HEADER, int(clock.now().timestamp()))
+
+
 def _next_number() -> int:
     global _last_number  # noqa: PLW0603 - the numbers rise even if the clock doesn't
     _last_number = number = max(_last_number + 1, int(clock.now().timestamp() * 1_000_000))
@@ -75,10 +86,11 @@ def _next_number() -> int:
 
 
 def _tasks_with_callbacks(app: App, call: Signature) -> Iterator[Signature]:
-    """Yield the plain tasks of a signature, and private copies of its callbacks that have IDs."""
+    """Yield the plain tasks of a signature, and private copies of callbacks with IDs or stamps."""
     for name in "link", "link_error":
         links = [signature(one, app=app) for one in as_list(call.options.get(name))]
-        if any(task.id for link in links for task in leaf_tasks(link)):
+        tasks = (task for link in links for task in leaf_tasks(link))
+        if any(task.id or task.options.get("stamped_headers") for task in tasks):
             call.options[name] = links = deepcopy(links)
             for link in links:
                 yield from _tasks_with_callbacks(app, link)
