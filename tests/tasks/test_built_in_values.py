@@ -382,6 +382,16 @@ def test_a_time_without_a_zone_is_refused_unless_local_time_is_utc(app, is_utc, 
                 serialize_call(app, call)
 
 
+@pytest.mark.parametrize("source", ["task", "route"])
+def test_the_default_expiry_needs_a_zone_too(app, is_utc, source):
+    options = {"expires": datetime(2030, 1, 1)}  # noqa: DTZ001
+    app.conf.task_routes = {"echo": options if source == "route" else {}}
+    task = app.task(name="echo", shared=False, **(options if source == "task" else {}))(echo)
+
+    with nullcontext() if is_utc else pytest.raises(ValueError, match="expires has no time zone"):
+        serialize_call(app, task.s(1))
+
+
 def test_a_streams_offset_needs_a_zone_too(is_utc):
     with nullcontext() if is_utc else pytest.raises(ValueError, match="offset has no time zone"):
         consume_arguments(None, None, datetime(2030, 1, 1))  # noqa: DTZ001

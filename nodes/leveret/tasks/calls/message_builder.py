@@ -19,6 +19,7 @@ from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.times import TIME_OPTIONS, check_time
 from leveret.tasks.routing import Exchange, Queue
 from leveret.tasks.signals import Signal, after_task_publish, before_task_publish
 from leveret.tasks.signature import Signature, as_list
@@ -99,6 +100,10 @@ def build_message(
     request.chain = [dict(one) for one in chain] if chain else None
     extra_properties: dict[str, Any] | None = None
     if not _COMMON_OPTIONS.issuperset(options):
+        # The call's own times were checked when it was sent, and those of a stored call are UTC.
+        for name in TIME_OPTIONS:
+            if name in options and options[name] != task.options.get(name):
+                check_time(name, options[name])
         _apply_uncommon_options(request, options, now)
         extra_properties = {name: options[name] for name in PROPERTY_OPTIONS if name in options}
     if registered_task is None:
