@@ -3,6 +3,7 @@
 import json
 import math
 import random
+import sys
 import time
 from collections import Counter, OrderedDict, namedtuple
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, Flag, IntEnum, StrEnum
+from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
@@ -165,6 +167,41 @@ def test_tags_that_are_too_long_to_be_read_are_not_sent(app, monkeypatch):
     value = [*[0] * 40_000, (1,)]
 
     assert value == arrived(app, value)
+
+
+@pytest.mark.parametrize("value", [Status.PAID, [(Status.OPEN,)], {Size.SMALL: 1}], ids=repr)
+def test_an_enum_that_the_receiver_lacks_never_arrives_as_its_value(app, monkeypatch, value):
+    task = app.task(name="echo", shared=False)(echo)
+    sent = sent_call(app, value, Coat.BROWN)
+
+    with monkeypatch.context() as patch:
+        patch.delitem(sys.modules, __name__)
+        first, coat = message.decode(sent.properties, sent.body, ACCEPT).args
+
+        assert Coat.BROWN == task._convert_result(coat)
+        with pytest.raises(ValueChanged, match="Import its module"):
+            task._convert_arguments([first], {})
+        with pytest.raises(ValueChanged, match="Import its module"):
+            task._convert_result(first)
+
+    assert value == task._convert_result(first)
+
+
+def test_an_enum_of_the_callers_script_is_found_in_the_workers_module(app, monkeypatch):
+    member = Enum("Fur", "SOFT", module="__main__").SOFT
+    imported = Enum("Fur", "SOFT", module="shop")
+    script = SimpleNamespace(__file__="/srv/shop.py", Fur=type(member))
+
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "shop", SimpleNamespace(Fur=imported))
+        with monkeypatch.context() as caller:
+            caller.setitem(sys.modules, "__main__", script)
+            sent = sent_call(app, member)
+        [received] = message.decode(sent.properties, sent.body, ACCEPT).args
+    monkeypatch.setitem(sys.modules, "__main__", script)
+
+    assert imported.SOFT is received
+    assert member is arrived(app, received)
 
 
 def test_yaml_keeps_tuples(app):

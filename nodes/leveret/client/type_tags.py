@@ -61,7 +61,7 @@ class Tag(NamedTuple):
     fields: the names of the fields that `parts` describe. An excluded field is always among them,
         because the data doesn't show whether it was set.
     bases: the typed base classes, for a receiver that doesn't have the class itself. An enum has
-        none. If it is defined inside a class, this has its module and its dotted name instead.
+        none. If its value won't do for its member, this says where to find its class instead.
     change: why the value doesn't survive, if it converts to something else.
     is_invalid: the value doesn't even fit the annotations of its own class.
     """
@@ -144,9 +144,7 @@ def describe(value: Any) -> Tag | None:
     if kind in PLAIN_TYPES:
         return None
     if isinstance(value, Enum):
-        is_nested = "." in kind.__qualname__.rpartition("<locals>.")[2]
-        path = (f"{kind.__module__}:{kind.__qualname__}",) if is_nested else ()
-        return Tag(class_name(kind), bases=path)
+        return Tag(class_name(kind))
     if (fields := fields_of(kind)) is None:
         scalar = next((name for name, one in _SCALARS.items() if isinstance(value, one)), None)
         return container_tag(value, describe) if scalar is None else Tag(scalar)

@@ -8,15 +8,14 @@ What needs no annotation, such as a tuple or a set, is rebuilt at once if the ta
 from __future__ import annotations
 
 import json
-import sys
 from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
-from leveret.client.restoring import convert_enum
 from leveret.client.type_tags import (
     LEAVES,
     NUMBER_KEYS,
@@ -25,9 +24,10 @@ from leveret.client.type_tags import (
     container_tag,
     describe,
     is_builtin,
-    short_name,
 )
 from leveret.client.typed_values import convert
+
+from .enum_paths import find_member, has_path, require_member
 
 SERIALIZED_WITH_TYPE: Final = (date, time, UUID, Decimal)
 """The classes that the serializers restore without an annotation, except in dictionary keys."""
@@ -106,7 +106,7 @@ def rebuild(data: Any, tag: Tag | None) -> Any:
         return range(data[0], data[0] + step * len(data), step) if data else range(0)
     elif tag.kind in LEAVES:
         return None if data is None else convert(data, LEAVES[tag.kind])
-    elif (member := _find_member(data, tag)) is not None and member != data:
+    elif has_path(tag) and (member := find_member(data, tag)) is not None:
         return member
     return attach(data, tag)
 
@@ -120,27 +120,22 @@ def _rebuild_key(key: Any, tag: Tag | None) -> Any:
     return json.loads(key) if tag.kind == "constant" else rebuild(key, tag)
 
 
-def _find_member(data: object, tag: Tag) -> Enum | None:
-    """Return the member of an enum that this process has imported. It imports nothing itself."""
-    module, _, path = (tag.bases[0] if _is_nested(tag) else tag.kind).partition(":")
-    found: Any = sys.modules.get(module)
-    for name in path.split("."):
-        found = getattr(found, "__dict__", {}).get(name)
-    if isinstance(found, type) and issubclass(found, Enum):
-        with suppress(ValueError):  # the member is gone, which an annotation will report
-            return convert_enum(data, found)
-    return None
-
-
-def _is_nested(tag: Tag) -> bool:
-    return len(tag.bases) == 1 and tag.bases[0].endswith(f".{short_name(tag.kind)}")
-
-
 def untag(value: Any) -> tuple[Any, Tag | None]:
     """Return a value without the tags that it has arrived with, and their combined tag."""
     if is_builtin(value) or (tag := _received_tag(value)) is None:
         return value, None
-    return _without_tags(value), tag
+    return _without_tags(value, needs_members=False), tag
+
+
+def unconverted(value: Any) -> Any:
+    """Return a value without its tags, for code that has no annotation to convert it by.
+
+    Raises:
+        ValueChanged: it would have an enum's value in place of the member.
+    """
+    if is_builtin(value) or _received_tag(value) is None:
+        return value
+    return _without_tags(value, needs_members=True)
 
 
 def _received_tag(value: object) -> Tag | None:
@@ -152,12 +147,15 @@ def _received_tag(value: object) -> Tag | None:
     return tag if has_typed_parts(tag) else None
 
 
-def _without_tags(value: Any) -> Any:
+def _without_tags(value: Any, *, needs_members: bool) -> Any:
     kind = _PLAIN_CLASSES.get(type(value), type(value))
-    if kind is dict:
-        if value.keys() >= SIGNATURE_KEYS:  # its arguments are for another task
-            return dict(value)
-        return {_without_tags(key): _without_tags(item) for key, item in value.items()}
-    if kind in _CONTAINERS:
-        return kind(map(_without_tags, value))
-    return kind(value) if isinstance(value, Tagged) else value
+    if needs_members and isinstance(value, Tagged) and has_path(value.tag):
+        return require_member(kind(value), value.tag)
+    if kind not in _CONTAINERS:
+        return kind(value) if isinstance(value, Tagged) else value
+    strip = partial(_without_tags, needs_members=needs_members)
+    if kind is not dict:
+        return kind(map(strip, value))
+    if value.keys() >= SIGNATURE_KEYS:  # its arguments are for another task
+        return dict(value)
+    return {strip(key): strip(item) for key, item in value.items()}

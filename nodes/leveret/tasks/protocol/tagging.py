@@ -19,6 +19,7 @@ from leveret.client.round_trips import tag_of
 from leveret.client.type_tags import PLAIN_TYPES, Tag, ValueChanged, container_tag
 from leveret.client.typed_values import is_typed_class, to_plain
 
+from .enum_paths import tag_with_path
 from .tagged import SERIALIZED_WITH_TYPE, SIGNATURE_KEYS, Tagged, has_typed_parts
 
 KEPT_TYPES: Final = PLAIN_TYPES | {bytes, datetime, date, time, UUID, Decimal}
@@ -100,7 +101,9 @@ class Tagger:
         if isinstance(value, self._own_formats):
             return None
         if is_typed_class(kind) and not isinstance(value, SERIALIZED_WITH_TYPE):
-            return None if hasattr(value, "__json__") else tag_of(value)
+            if hasattr(value, "__json__"):
+                return None
+            return self._describe_typed(value, is_kept=isinstance(value, str | int | float))
         if isinstance(value, set | frozenset | range):
             self.has_seen_set = True
             return Tag("range") if kind is range else self._describe_container(value)
@@ -110,6 +113,12 @@ class Tagger:
                 "Convert it to plain data yourself"
             )
         return self._describe_container(value)
+
+    def _describe_typed(self, value: object, *, is_kept: bool) -> Tag | None:
+        """Return a typed value's tag. With `is_kept`, its plain data equals it."""
+        if self._is_exact and isinstance(value, Enum) and not is_kept:
+            return tag_with_path(value)
+        return tag_of(value)
 
     def _describe_container(self, value: Any) -> Tag | None:
         if isinstance(value, dict):
@@ -133,7 +142,7 @@ class Tagger:
         if isinstance(key, Tagged):
             return key.tag
         if is_typed_class(type(key)):
-            return tag_of(key)
+            return self._describe_typed(key, is_kept=isinstance(key, str))
         if isinstance(key, bool | None):
             return Tag("constant") if self._is_exact else None
         return next((Tag(one.__name__) for one in (int, float) if isinstance(key, one)), None)

@@ -38,7 +38,7 @@ from leveret.tasks.exceptions import (
 )
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import CustomEvent, parse_time_option, shown_arguments
-from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.protocol.tagged import unconverted
 from leveret.tasks.protocol.times import check_time, check_time_options
 from leveret.tasks.support.introspection import signature_of
 from leveret.tasks.support.unused_keywords import warn_of_unknown
@@ -248,7 +248,7 @@ class RunnableTask(Generic[P, R, T]):
             return args, kwargs
         converter = self._type_converter
         if converter is None or not converter.converts_arguments:
-            plain: tuple[Sequence[Any], Mapping[str, Any]] = untag((args, kwargs))[0]
+            plain: tuple[Sequence[Any], Mapping[str, Any]] = unconverted((args, kwargs))
             return plain
         try:
             return converter.arguments(args, kwargs)
@@ -258,7 +258,7 @@ class RunnableTask(Generic[P, R, T]):
             is_decorated = hasattr(getattr(self, "__wrapped__", None), "__wrapped__")
             if is_decorated and not self.convert_values:
                 # The decorator may turn an ID into the object, for example.
-                return untag(args)[0], untag(kwargs)[0]
+                return unconverted(args), unconverted(kwargs)
             raise
 
     def _bind(self, /, *args: Any, **kwargs: Any) -> Callable[[], Any]:
@@ -278,7 +278,7 @@ class RunnableTask(Generic[P, R, T]):
     def _convert_result(self, value: object, on_misfit: MisfitHandler | None = None) -> Any:
         """Return a stored result as its annotated type."""
         converter = None if self.pydantic else self._type_converter
-        return untag(value)[0] if converter is None else converter.result(value, on_misfit)
+        return unconverted(value) if converter is None else converter.result(value, on_misfit)
 
     @property
     def calls_itself(self) -> bool:

@@ -24,7 +24,7 @@ from leveret.client.round_trips import find_change
 from leveret.client.type_tags import PLAIN_TYPES, InvalidInstance, Tag, ValueChanged
 from leveret.client.typed_values import ValidationError
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, untag
+from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, unconverted, untag
 from leveret.tasks.support.introspection import signature_of
 
 CACHED_CONVERTERS_MAX: Final = 1024
@@ -77,7 +77,7 @@ class TypeConverter:
             ValidationError: an argument doesn't fit its annotation.
         """
         if not self.converts_arguments:
-            return untag(args)[0], untag(kwargs)[0]
+            return unconverted(args), unconverted(kwargs)
         values = list(map(self._convert, self._parameters(args, kwargs), (*args, *kwargs.values())))
         return tuple(values[: len(args)]), dict(zip(kwargs, values[len(args) :], strict=True))
 
@@ -116,8 +116,10 @@ class TypeConverter:
         Raises:
             ValueChanged: the function has returned a typed value that can't be restored.
         """
+        if self._result_converter is None:
+            return unconverted(value)
         value, tag = untag(value)
-        if self._result_converter is None or (tag is None and self._only_sent_types):
+        if tag is None and self._only_sent_types:
             return value
         try:
             return self._result_converter(value, tag)
@@ -127,9 +129,10 @@ class TypeConverter:
             return value if on_misfit is None else on_misfit(value, error)
 
     def _convert(self, name: str, value: object) -> object:
-        convert = self._converters.get(name)
+        if (convert := self._converters.get(name)) is None:
+            return unconverted(value)
         value, tag = untag(value)
-        if convert is None or (tag is None and self._only_sent_types):
+        if tag is None and self._only_sent_types:
             return value
         try:
             return convert(value, tag)

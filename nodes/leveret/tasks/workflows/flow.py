@@ -18,7 +18,7 @@ from uuid import UUID
 
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import UUID_PATTERN
-from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.protocol.tagged import unconverted
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.runtime.validation import convert_arguments, convert_result
 from leveret.tasks.signature import Signature
@@ -210,11 +210,11 @@ class StepCaller:
                 if isinstance(target, RunnableTask)
                 else self._workflow.app.tasks.find(step.name)
             )
-            return untag(value)[0] if task is None else task._convert_result(value, on_misfit)
+            return unconverted(value) if task is None else task._convert_result(value, on_misfit)
         function = target.function if isinstance(target, WorkflowDefinition) else target
         if inspect.isroutine(function):
             return convert_result(function, value, on_misfit)
-        return untag(value)[0]
+        return unconverted(value)
 
     def _check_keys(self, name: str, arguments: str) -> None:
         """Object if separate reads of `flow.key` have given two steps the same key.
