@@ -313,7 +313,7 @@ def worker(
             lost=None if child is None else child.crash_report,
         )
         instance.options = own_options
-        instance._start.settings = _settings_of(settings)  # noqa: SLF001 - no user needs it
+        instance._start_details.settings = _settings_of(settings)  # noqa: SLF001 - internal
         return instance
 
     with pid_file(pid_path, pid), translate_task_errors():

@@ -49,7 +49,7 @@ def start_up(
             given = options()
             signals.celeryd_init.send(hostname, instance=starting, conf=app.conf, options=given)
         worker = create()
-        worker._start.command_options = given
+        worker._start_details.command_options = given
         if dialects.current.sends_worker_init_early:
             worker._send_init_signal()
     with handle_errors():

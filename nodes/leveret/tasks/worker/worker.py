@@ -154,10 +154,10 @@ class Worker(WorkerState):
             or _default_concurrency(app, cpu_count, async_concurrency)
         )
         hostname = hostname or f"celery@{socket.gethostname()}"
-        self._start = WorkerStart(app_name or "", hostname, concurrency)
+        self._start_details = WorkerStart(app_name or "", hostname, concurrency)
         processes = (
             ProcessPool(
-                self._start,
+                self._start_details,
                 runs_max=app.conf.worker_max_tasks_per_child,
                 memory_max_kib=app.conf.worker_max_memory_per_child,
             )
@@ -255,8 +255,8 @@ class Worker(WorkerState):
         self.queues = self.app.routes.consumed_queues(self.queues)  # handlers may have chosen
         if self.app.conf.worker_direct:
             self.queues.append(worker_direct(self.hostname))
-        self._start.queue_names = [queue.name for queue in self.queues]
-        self._start.user_options = self.options
+        self._start_details.queue_names = [queue.name for queue in self.queues]
+        self._start_details.user_options = self.options
         retries_on_startup = self.app.conf.retries_first_connection
         connect_to = (
             connect_with_retry(self._connect, until=self._stop_requested)
