@@ -150,6 +150,41 @@ def test_a_child_of_the_gevent_pool_runs_the_hooks(paper_worker):
         assert STEPS == call("look")[1] == call("look in a process")[1]
 
 
+EAGER = """
+app = App("paper", task_always_eager=True)
+made = []
+
+@app.on_startup
+async def open_pool():
+    made.append("pool")
+
+@app.on_shutdown
+async def close_pool():
+    print("closed")
+
+@app.task
+def look():
+    return made
+
+@app.task
+async def look_async():
+    return made
+
+print(look.delay().get(), look_async.delay().get())
+"""
+
+
+@pytest.mark.parametrize("is_patched_first", [True, False])
+def test_eager_calls_run_in_a_program_that_gevent_has_patched(is_patched_first):
+    pytest.importorskip("gevent")
+    lines = ["from leveret.tasks import App", "from gevent import monkey; monkey.patch_all()"]
+    program = "\n".join([*(reversed(lines) if is_patched_first else lines), EAGER])
+
+    output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=WITHIN_S)
+
+    assert ["['pool'] ['pool']", "closed"] == output.splitlines()
+
+
 def test_an_errback_has_the_set_up_of_its_task(paper_worker, tmp_path):
     (tmp_path / "paper.py").write_text(PAPER.replace(', pool="threads"', ""))
     with paper_worker("-P", "processes") as call, pytest.raises(KeyError):

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.tasks.compat.worker_internals import KEEP_CELERYS_WORKER
 from leveret.tasks.config import dialects
-from leveret.tasks.worker.pools import GEVENT, PREFORK, PROCESSES, SOLO, THREADS, greenlets
+from leveret.tasks.support import gevent_loop
+from leveret.tasks.worker.pools import GEVENT, PREFORK, PROCESSES, SOLO, THREADS
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -63,7 +64,7 @@ def warn_about_pool(app: App, choice: PoolChoice) -> None:
         )
     elif choice.name == EVENTLET:
         log.warning("Leveret has no eventlet pool, so the worker runs tasks in threads")
-    elif choice.name == GEVENT and not greenlets.is_patched():
+    elif choice.name == GEVENT and not gevent_loop.is_patched():
         log.warning(
             "gevent has not patched the program, so the worker runs tasks in threads. Install "
             "gevent, and start the worker with -P gevent"

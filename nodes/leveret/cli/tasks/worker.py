@@ -51,6 +51,7 @@ from leveret.tasks.compat.worker_internals import check_result_backend
 from leveret.tasks.config import dialects
 from leveret.tasks.endpoint.async_transport import connect_with_retry
 from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
+from leveret.tasks.support import gevent_loop
 from leveret.tasks.worker import Worker
 from leveret.tasks.worker.autoscale import parse_bounds
 from leveret.tasks.worker.log_file import LogFile
@@ -394,7 +395,7 @@ def beat_command(
             log.warning("the setting %s has no effect in Leveret", name)
         if beat.service is None:
             beat.send_init_signals()
-        greenlets.adapt_event_loop()
+        gevent_loop.adapt_event_loop()
         trio.run(run_until_signalled, None, partial(_run_beat, app, beat), receive_stop_signals())
 
 

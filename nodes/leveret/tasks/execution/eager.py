@@ -47,6 +47,7 @@ from leveret.tasks.results.base import root_result
 from leveret.tasks.runtime.lifespan_thread import is_in_startup_hook
 from leveret.tasks.runtime.runnable import RunnableTask, current_call
 from leveret.tasks.signature import Signature, as_list, maybe_signature
+from leveret.tasks.support import gevent_loop
 from leveret.tasks.support.public_data import printable
 
 from .runner import REPLACED, TaskResult, exception_to_dict, run_async_task, run_task
@@ -276,6 +277,7 @@ def _run_sync_or_async(task: Any, request: Request) -> TaskResult:
 
 def _run_in_new_trio_loop(function: Callable[[], Awaitable[T]]) -> T:
     """Run an async function and wait for it. Its asyncio code still runs on the shared loop."""
+    gevent_loop.adapt_event_loop()
     is_loop_blocked = shared_loop.holds_up_loop()
     is_in_hook = is_in_startup_hook.get()
     outcomes: list[Outcome[T]] = []

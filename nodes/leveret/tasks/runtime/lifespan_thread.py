@@ -14,6 +14,7 @@ from typing import Final, TypeVar
 import trio
 
 from leveret.tasks.endpoint import shared_loop
+from leveret.tasks.support import gevent_loop
 
 T = TypeVar("T")
 
@@ -29,6 +30,7 @@ class LifespanThread:
     def __init__(
         self, start: Callable[[], Awaitable[None]], stop: Callable[[], Awaitable[None]]
     ) -> None:
+        gevent_loop.adapt_event_loop()
         self._is_closing = trio.Event()
         self._is_loop_blocked = shared_loop.holds_up_loop()
         self._started: Future[trio.lowlevel.TrioToken] = Future()

@@ -18,9 +18,9 @@ from leveret.tasks import signals
 from leveret.tasks.app.loader import find_app
 from leveret.tasks.bootsteps import Blueprint
 from leveret.tasks.config import dialects
+from leveret.tasks.support import gevent_loop
 from leveret.tasks.worker.timer import Timer
 
-from . import greenlets
 from .portable import portable
 
 if TYPE_CHECKING:
@@ -81,8 +81,8 @@ def set_up_process(app: App) -> Generator[App]:
     """Set up for a block what no process can inherit. The project's errors propagate."""
     app.runs_tasks = True  # a hook may connect
     app.on_after_fork.send(app)
-    if app._lifespan.needs_start or any(task.is_async for task in app.tasks.values()):
-        greenlets.adapt_event_loop()
+    if any(task.is_async for task in app.tasks.values()):
+        gevent_loop.adapt_event_loop()
     app._lifespan.is_in_child = True
     app._lifespan.start_in_thread()
     try:

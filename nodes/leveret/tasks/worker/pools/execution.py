@@ -39,6 +39,7 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.termination import stop_delay_s
+from leveret.tasks.support import gevent_loop
 from leveret.tasks.task import Task
 from leveret.tasks.worker.autoscale import CONCURRENCY_MAX
 
@@ -132,8 +133,8 @@ class ExecutionPools:
 
     def run_event_loop(self, main: Callable[[], Awaitable[None]]) -> None:
         """Run `main` in an event loop that suits the pool. Call this in the main thread."""
-        greenlets.adapt_event_loop()
-        if greenlets.is_patched() and self.celery_pool in {GEVENT, SOLO}:
+        gevent_loop.adapt_event_loop()
+        if gevent_loop.is_patched() and self.celery_pool in {GEVENT, SOLO}:
             self._run_function = greenlets.run_in_greenlet
         elif self.celery_pool == SOLO:
             runner = MainThreadRunner()
