@@ -144,6 +144,22 @@ def test_a_child_has_the_set_up_of_its_worker(paper_worker, tmp_path, pool):
         assert [f"{name}-{worker_pid}"] == [one.name for one in tmp_path.glob(f"{name}-*")]
 
 
+def test_a_hook_stays_out_of_a_child_whose_handler_calls_eagerly(paper_worker, tmp_path):
+    warm_up = """
+@signals.worker_init.connect
+def warm_up(**_):
+    app.tasks["look"].apply()
+
+stack.enter_async_context = lambda _: trio.sleep(0)
+"""
+    (tmp_path / "paper.py").write_text(PAPER + warm_up)
+    with paper_worker() as call:
+        worker_pid, _ = call("look in a thread")
+        call("look", time_limit=300)
+
+    assert [f"registered-{worker_pid}"] == [one.name for one in tmp_path.glob("registered-*")]
+
+
 def test_a_child_of_the_gevent_pool_runs_the_hooks(paper_worker):
     pytest.importorskip("gevent")
     with paper_worker("-P", "gevent") as call:

@@ -55,6 +55,7 @@ class WorkerStart:
 def set_up_spawned_child(start: WorkerStart) -> Generator[App]:
     """Import the app, and set it up for a block. The errors of the project's code propagate."""
     app = find_app(start.app_name)
+    app._lifespan.is_in_child = True  # an eager call in a handler runs the hooks
     if preload := app.user_options["preload"]:
         options = {option.name: start.user_options.get(option.name) for option in preload}
         _send(signals.user_preload_options, None, app=app, options=options)
