@@ -293,6 +293,10 @@ async def trial(flow):
     return "ended"
 
 
+def test_an_earlier_eager_call_runs_the_hooks_on_another_loop():
+    assert app.task(lambda: "loop" in shared, name="look").apply().get()
+
+
 async def test_the_loop_is_shared_and_time_is_skipped(leveret_worker):
     async with leveret_worker(app, share_loop=True, skip_time=True), asyncio.timeout(60):
         assert shared["loop"] is asyncio.get_running_loop()
@@ -317,4 +321,4 @@ def test_the_app_has_its_own_broker_again():
 def test_a_worker_shares_the_loop_skips_time_and_restores_the_url(pytester) -> None:
     pytester.makepyfile(WORKER_ON_ASYNCIO)
 
-    pytester.runpytest_subprocess(*PLUGIN, "--asyncio-mode=auto").assert_outcomes(passed=3)
+    pytester.runpytest_subprocess(*PLUGIN, "--asyncio-mode=auto").assert_outcomes(passed=4)

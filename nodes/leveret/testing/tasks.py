@@ -82,7 +82,7 @@ def worker(
     On asyncio, the worker runs in a thread, with the real clock. In a test without an event loop,
     it does so too, and you enter it with a plain `with`.
     """
-    return _WorkerBlock(partial(_run_worker, app, url, kill, options, skip_time=skip_time))
+    return _WorkerBlock(app, partial(_run_worker, app, url, kill, options, skip_time=skip_time))
 
 
 class WorkerFactory:
@@ -116,7 +116,7 @@ class WorkerFactory:
             )
             return self._redirected(app, running)
 
-        return _WorkerBlock(manager, self._clock, share_loop=share_loop)
+        return _WorkerBlock(app, manager, self._clock, share_loop=share_loop)
 
     @asynccontextmanager
     async def _redirected(
@@ -156,6 +156,7 @@ class _WorkerBlock:
 
     def __init__(
         self,
+        app: App,
         manager: Callable[..., AbstractAsyncContextManager[Worker]],
         thread_clock: SkippingClock | None = None,
         *,
@@ -164,16 +165,20 @@ class _WorkerBlock:
         self._manager = manager(has_own_loop=False)
         self._thread = TrioThread(manager(has_own_loop=True), "leveret worker", thread_clock)
         self._shares_loop = share_loop
+        self._stop_eager_hooks = app._lifespan.stop_thread  # noqa: SLF001 - no user needs it
+        """Closes what the hooks have opened for eager calls, which belongs to another loop."""
 
     def __enter__(self) -> Worker:
         if self._shares_loop:
             raise TypeError("share_loop needs an async test: enter the worker with `async with`")
+        self._stop_eager_hooks()
         return self._thread.__enter__()
 
     def __exit__(self, *_: object) -> None:
         self._thread.__exit__()
 
     async def __aenter__(self) -> Worker:
+        self._stop_eager_hooks()
         if not trio.lowlevel.in_trio_task():
             self._manager = self._on_running_loop() if self._shares_loop else self._thread
         elif self._shares_loop:
