@@ -276,6 +276,8 @@ class Replicas:
 
     def has_room(self) -> bool:
         """Return whether every group can store messages without the nodes that are low on disk."""
+        if not self.groups[0].configuration.voters:  # no cluster yet, so no other node can help
+            return False
         low_nodes = self.disk_space.low_nodes
         reachable = {self._node, *self._peers.up_nodes}
         return all(
