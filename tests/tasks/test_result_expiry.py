@@ -10,7 +10,7 @@ from leveret.broker.queues.leader import result_expiry
 from leveret.management.task_services import abandoned_chords
 from leveret.task_protocol import clock, lifetimes
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
 from leveret.tasks import App, chord, group
 from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.endpoint.operations import OperationChannel
@@ -76,6 +76,20 @@ async def test_a_calls_states_stay_until_its_end_expires(leveret_broker):
     assert {"slow": ["STARTED", "SUCCESS"]} == await stored(url, "slow")
     await trio.sleep(4)
     assert {} == await stored(url, "slow")
+
+
+@pytest.mark.parametrize("late", ["PENDING", "STARTED", "SUCCESS"])
+async def test_a_state_that_came_after_the_end_goes_with_it(leveret_broker, late):
+    url = leveret_broker.url
+    for id_ in "once", "twice":
+        await store(url, id_, "REVOKED", 5)
+    await trio.sleep(4)
+    await store(url, "once", late, 5)
+    await store(url, "twice", "PENDING", 5, **{CALL_NUMBER_HEADER: 1})
+    await store(url, "twice", "STARTED", 5)
+    await trio.sleep(4)
+
+    assert {"twice": ["PENDING", "STARTED"]} == await stored(url, "once", "twice")
 
 
 async def test_an_endless_call_keeps_its_state_but_not_all_its_history(leveret_broker):

@@ -47,3 +47,8 @@ class ResultTraits:
     def replaces(self, earlier: ResultTraits) -> bool:
         """Return whether readers prefer it to an earlier record of its key."""
         return self._report.replaces(earlier._report)
+
+    def is_too_late_for(self, end: ResultTraits) -> bool:
+        """Return whether readers ignore it, because its call had already ended."""
+        # In a record that names no time, only the body may show that it is of a new call.
+        return lifetimes.KEEP_HEADER in self._headers and not self.replaces(end)

@@ -1,6 +1,6 @@
 """Removes the records of the result stream, each at the time that its app has asked for.
 
-An end is kept for its own time, and takes the earlier states of its call with it. The state of a
+An end is kept for its own time, and takes the other states of its call with it. The state of a
 call that hasn't ended stays until the call counts as abandoned.
 
 A cursor reads each record once it is as old as the shortest time in use. Usually, the record is
@@ -203,7 +203,7 @@ class ResultExpiry:
             self._abandoned_count += 1
             self._abandoned_example = message.key
         if message.key and (record.is_end or is_last_sign):
-            yield from self._expire_replaced(message.key, sequence, record)
+            yield from self._expire_hidden(message.key, sequence, record)
         self._expired.add(sequence)
 
     def _newest_record(self, key: bytes, after: int) -> Generator[None, None, ResultTraits | None]:
@@ -216,13 +216,19 @@ class ResultExpiry:
             yield
         return None
 
-    def _expire_replaced(self, key: bytes, sequence: int, record: ResultTraits) -> Iterator[None]:
-        """Remove the earlier records that would become the call's state without this one."""
-        for earlier in self._indexer.candidates(hash_key(key), 0, sequence):
-            message = self._indexer.read(earlier)
-            is_same_key = message is not None and message.key == key and not message.is_tombstone
-            if message and is_same_key and record.replaces(ResultTraits(message.headers)):
-                self._expired.add(earlier)
+    def _expire_hidden(self, key: bytes, sequence: int, record: ResultTraits) -> Iterator[None]:
+        """Remove the records that would become the call's state without this one."""
+        stop = self._indexer.next_sequence if record.is_end else sequence
+        for other in self._indexer.candidates(hash_key(key), 0, stop):
+            if other == sequence:
+                continue
+            message = self._indexer.read(other)
+            if message is not None and message.key == key and not message.is_tombstone:
+                traits = ResultTraits(message.headers)
+                if other > sequence and not traits.is_too_late_for(record):
+                    return
+                if other > sequence or record.replaces(traits):
+                    self._expired.add(other)
             yield
 
     def _visit_later(self, sequence: int, due_ms: float, now_ms: int) -> None:
