@@ -60,7 +60,7 @@ def bill(app, url, gate):
             raise ValueError("the amount is missing")
         return amount
 
-    with worker(app, url, concurrency=4):
+    with app, worker(app, url, concurrency=4):
         yield bill
         gate.set()
 
@@ -83,6 +83,9 @@ WAYS = {
         (amount,), {"replaces": True}, task_id=id_
     ),
     "group": lambda bill, id_, amount: group(bill.s(amount).set(task_id=id_), bill.s(0))(),
+    "headers": lambda bill, id_, amount: group(bill.s(amount).set(task_id=id_)).apply_async(
+        headers={"tenant": "hare"}
+    ),
     "chain": lambda bill, id_, amount: (bill.s(amount) | bill.s()).apply_async(task_id=id_),
     "chord": lambda bill, id_, amount: chord([bill.s(0)], bill.si(amount)).apply_async(task_id=id_),
     "lazy chord": lambda bill, id_, amount: chord(iter([bill.s(0)]))(bill.si(amount), task_id=id_),
@@ -157,13 +160,26 @@ def test_a_cancel_that_overtakes_its_call_still_counts(bill):
         bill.apply_async((10,), task_id="invoice").get(WITHIN_S)
 
 
-def test_a_caller_whose_clock_is_behind_is_refused(bill, monkeypatch):
-    bill.apply_async((10,), task_id="invoice").get(WITHIN_S)
+@pytest.mark.parametrize("state", ["WAITING", "SUCCESS"])
+def test_a_caller_whose_clock_is_behind_is_refused(bill, reader, monkeypatch, state):
+    bill.apply_async((10,), {"waits": state == "WAITING"}, task_id="invoice")
+    next(one for one in reader.AsyncResult("invoice").follow(WITHIN_S) if one.state == state)
     earlier = clock.now() - timedelta(hours=1)
     monkeypatch.setattr(own_ids, "_next_number", lambda: int(earlier.timestamp() * 1e6))
 
     with pytest.raises(ValueError, match="clocks"):
         bill.apply_async((20,), task_id="invoice")
+
+
+def test_a_call_with_an_own_id_gets_the_headers_of_its_route(app, url):
+    app.conf.task_routes = {"tenant": {"headers": {"tenant": "hare"}}}
+
+    @app.task(name="tenant", bind=True)
+    def tenant(self):
+        return self.request.headers.get("tenant")
+
+    with app, worker(app, url):
+        assert "hare" == tenant.apply_async(task_id="invoice").get(WITHIN_S)
 
 
 def test_calls_with_new_ids_look_nothing_up(bill, monkeypatch):

@@ -3,6 +3,7 @@
 import threading
 from datetime import timedelta
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -14,6 +15,7 @@ from leveret.extensions import revocations
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, signals
+from leveret.tasks.calls import call_planner
 from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.calls.outbox.rows import MESSAGES_KEY
 from leveret.tasks.calls.outbox.sender import _send_messages
@@ -315,6 +317,65 @@ async def test_own_ids_and_stamps_can_be_used_again_after_a_day(app, leveret_bro
 
     async with worker(app, leveret_broker.url):
         assert "sent" == await (await call.send())
+
+
+@pytest.mark.parametrize("way", ["link", "lazy chord", "replace", "stored chain"])
+@pytest.mark.parametrize("mark", ["stamp", "ID"])
+@pytest.mark.parametrize("is_revoked", [True, False])
+async def test_a_later_task_counts_from_the_time_of_its_call(
+    app, leveret_broker, pass_days, way, mark, is_revoked
+):
+    """It is revoked if that was before the cancel, and runs if that was two days after it."""
+    ran = []
+
+    @app.task
+    async def note(name):
+        ran.append(name)
+
+    def marked():
+        last = note.si("last").set(task_id="order-7" if mark == "ID" else None)
+        if mark == "stamp":
+            last.stamp(customer="hare")
+        return last
+
+    @app.task(bind=True)
+    async def replaced(self):
+        return self.replace(note.si("first").set(countdown=2 * DAY_S) | marked() | note.si("end"))
+
+    first = note.si("first").set(countdown=2 * DAY_S)
+
+    async def send_stored_chain():
+        """Only the version 7 UUID of its root has the time."""
+        digits = f"{int(clock.now().timestamp() * 1000):012x}"
+        root_id = f"{digits[:8]}-{digits[8:]}-7000-8000-000000000000"
+        with patch.object(call_planner, "note_call_time"):
+            await (first | marked()).set(root_id=root_id).send()
+
+    async def send_lazy_chord():
+        row = OutboxRow(app)  # a lazy chord's sender blocks
+        row.run(app._sender.call_lazy_chord, iter([first]), marked(), (), None, {})
+        await app._sender.publish_async(row.batch)
+
+    send = {
+        "link": first.clone(link=marked()).send,
+        "lazy chord": send_lazy_chord,
+        "replace": replaced.si().send,
+        "stored chain": send_stored_chain,
+    }[way]
+    cancel = partial(revoke_at, leveret_broker.url, ["order-7"], {"customer": "hare"})
+    if not is_revoked:
+        await cancel()
+        await pass_days(leveret_broker, 2)
+    async with worker(app, leveret_broker.url):
+        await send()
+        await trio.sleep(1)
+    if is_revoked:
+        await cancel()
+    await pass_days(leveret_broker, 2)
+    async with worker(app, leveret_broker.url):
+        await trio.sleep(10)
+
+    assert (["first"] if is_revoked else ["first", "last"]) == ran[:2]
 
 
 async def test_many_revocations_cost_a_starting_worker_and_other_calls_little(

@@ -27,7 +27,7 @@ from leveret.tasks.signature import Signature, maybe_signature
 
 from .call_planner import check_call_options, inherited_options, record_child
 from .destinations import BROKER
-from .own_ids import number_calls
+from .own_ids import note_call_time, number_calls
 from .planner import (
     ACCUMULATE_TASK,
     MULTI_PART_HEADER,
@@ -83,6 +83,7 @@ def send_lazy_chord(
         header.results += [require_result(freeze(one, app, reply_to)) for one in chunk]
         part = chord(chunk, body, kwargs={"group_id": id_}, app=app)
         batch = OutgoingBatch()
+        note_call_time(app, part)
         if reply_to:
             batch.own_ids = number_calls(app, part)
         run_to_end(

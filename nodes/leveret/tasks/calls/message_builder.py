@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, Any, Final
 from leveret.client import Properties
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
+from leveret.task_protocol.ids import timestamp_of
 from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
+from leveret.task_protocol.results import CALL_NUMBER_HEADER
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
@@ -183,10 +185,13 @@ def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: d
     request.callbacks = as_list(options.get("link")) or None
     request.errbacks = as_list(options.get("link_error")) or None
     request.headers = dict(options.get("headers") or {})
+    if CALL_NUMBER_HEADER in options:  # Inside `headers`, it would displace those of a route.
+        request.headers[CALL_NUMBER_HEADER] = options[CALL_NUMBER_HEADER]
     request.stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
     called_s = options.get(message.CALLED_AT_HEADER)
     if called_s or request.stamps:  # a revoked stamp or ID is free again for much later calls
-        request.headers[message.CALLED_AT_HEADER] = called_s or int(now.timestamp())
+        called_s = called_s or timestamp_of(str(request.root_id)) or now.timestamp()
+        request.headers[message.CALLED_AT_HEADER] = int(called_s)
     for name in _UNSUPPORTED_OPTIONS.intersection(options):
         if options[name]:
             warn_once("apply_async", name)

@@ -61,7 +61,7 @@ def number_calls(app: App, call: Signature) -> dict[str, int]:
             continue
         if not is_own_id(id_):
             numbers[id_] = number = number or _next_number()
-            options["headers"] = {**(options.get("headers") or {}), CALL_NUMBER_HEADER: number}
+            options[CALL_NUMBER_HEADER] = number
         elif app._results.cache.has_final_state(id_) or not (
             app._results.is_pushed(id_) or was_called_recently(id_)
         ):
@@ -69,14 +69,14 @@ def number_calls(app: App, call: Signature) -> dict[str, int]:
     return numbers
 
 
-def note_call_time(app: App, call: Signature) -> None:
+def note_call_time(app: App, call: Signature, called_s: int | None = None) -> None:
     """Tell the tasks of a frozen signature when it was sent, if a revocation depends on that.
 
     A worker builds the messages of later steps, perhaps days after a stamp or an ID was revoked.
     """
     for task in _tasks_with_callbacks(app, call):
         if task.options.get("stamped_headers") or (task.id and not is_generated_id(str(task.id))):
-            task.options.setdefault(CALLED_AT_HEADER, int(clock.now().timestamp()))
+            task.options.setdefault(CALLED_AT_HEADER, called_s or int(clock.now().timestamp()))
 
 
 def _next_number() -> int:
@@ -235,14 +235,14 @@ def _refuse_unless_free(id_: str, number: int, earlier: _Earlier, *, is_revoked:
             f"the task ID {id_} was revoked, so a new call with it would be discarded too. "
             "Give the call another ID"
         )
-    if not report.is_final:
-        return
     is_free_for_celery = report.is_reusable and not report.is_permanent
-    if not number or (is_generated_id(id_) and not (report.call_number or is_free_for_celery)):
+    is_cached_for_good = is_generated_id(id_) and not (report.call_number or is_free_for_celery)
+    if report.is_final and (not number or is_cached_for_good):
         raise _has_ended(id_)
-    if report.call_number > number:
+    # A call that was made since this one got its number is simply the later one.
+    if number and report.call_number > (number if report.is_final else _next_number()):
         raise ValueError(
-            f"the task ID {id_} has the result of a call from the future, which would hide the "
+            f"the task ID {id_} belongs to a call from the future, whose result would hide the "
             "new one's. Correct the callers' clocks, or give the call another ID"
         )
 

@@ -586,6 +586,8 @@ class TaskFinalizer:
                     reply_to=leaf.options.get("reply_to"),
                     headers=dict(leaf.options.get("headers") or {}),
                 )
+                if CALL_NUMBER_HEADER in leaf.options:
+                    dropped.headers[CALL_NUMBER_HEADER] = leaf.options[CALL_NUMBER_HEADER]
                 stored = step_error_to_dict(result.value) if is_step(dropped) else error
                 self._add_result(batch, dropped, None, result.state, stored, result.traceback)
         for body, group_id in chord_memberships(task):

@@ -20,6 +20,7 @@ from leveret.tasks.calls.chord_queue import CompleteHeader, Part
 from leveret.tasks.calls.destinations import Capture
 from leveret.tasks.calls.message_builder import after_publish_notifier, apply_before_publish
 from leveret.tasks.calls.message_groups import keep_order, retry_headers
+from leveret.tasks.calls.own_ids import note_call_time
 from leveret.tasks.calls.planner import (
     ACCUMULATE_TASK,
     MULTI_PART_HEADER,
@@ -321,10 +322,12 @@ def _add_replacement(app: App, batch: OutgoingBatch, request: Request, sig: Any)
     sig.options.setdefault("task_id", request.id)
     freeze(sig, app, request.reply_to)
     if CALL_NUMBER_HEADER in request.headers:
-        number = {CALL_NUMBER_HEADER: request.headers[CALL_NUMBER_HEADER]}
         for task in leaf_tasks(sig):
             if task.id == request.id:
-                task.options["headers"] = {**(task.options.get("headers") or {}), **number}
+                task.options[CALL_NUMBER_HEADER] = request.headers[CALL_NUMBER_HEADER]
+    received = request.properties.get("application_headers") or {}
+    called_s = received.get(message.CALLED_AT_HEADER)
+    note_call_time(app, sig, called_s if isinstance(called_s, int) else None)
     nesting = {"replaced_task_nesting": options["replaced_task_nesting"]}
     rest = [
         {**one, "options": {**one.get("options", {}), **nesting}} for one in request.chain or ()
