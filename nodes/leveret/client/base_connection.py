@@ -36,7 +36,7 @@ class BaseConnection:
     def __init__(self, core: ConnectionCore, reconnect_policy: ReconnectPolicy) -> None:
         self._core = core
         self._reconnect_policy = reconnect_policy
-        self._address: Address | None = None
+        self._node_address: Address | None = None
         self._failed_over_at_s = float("-inf")
         self._handshake_deadline_s = 0.0
         self._reply_timeout_s = 0.0
@@ -64,7 +64,7 @@ class BaseConnection:
         return min(self._handshake_deadline_s, now_s + self._reply_timeout_s)
 
     def _start_handshake(self, address: Address) -> None:
-        self._address = address
+        self._node_address = address
         self._follow_password_file()
         self._core.start_handshake(
             self._login, has_several_addresses=len(self._target.addresses) > 1
@@ -132,7 +132,7 @@ class BaseConnection:
     @property
     def address(self) -> str | None:
         """The address of the current or the last connection."""
-        return None if self._address is None else str(self._address)
+        return None if self._node_address is None else str(self._node_address)
 
     def mark_resent(self, header: str) -> None:
         """Set a header to True in each message that is unconfirmed when the connection is lost.

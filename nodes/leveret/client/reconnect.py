@@ -80,7 +80,7 @@ class ReconnectPolicy:
         self._give_up_after_s = give_up_after_s
         self._backoff = Backoff(BACKOFF_MIN_S, BACKOFF_MAX_S, jitter=rng)
         self._connect_timeout_s = target.connect_timeout_s
-        self._address: Address | None = None
+        self._tried_address: Address | None = None
         """The address of the latest attempt."""
         self._announced_urls: object = None
         self._announced_names: dict[Address, str | None] = {}
@@ -132,9 +132,13 @@ class ReconnectPolicy:
     def next_address(self, now_s: float) -> Address:
         """Return the address to try now."""
         self._attempt_started_at_s = now_s
-        index = self.addresses.index(self._address) + 1 if self._address in self.addresses else 0
-        self._address = self.addresses[index % len(self.addresses)]
-        return self._address
+        index = (
+            self.addresses.index(self._tried_address) + 1
+            if self._tried_address in self.addresses
+            else 0
+        )
+        self._tried_address = self.addresses[index % len(self.addresses)]
+        return self._tried_address
 
     def add_announced_addresses(self, urls: object) -> None:
         """Add the addresses that a cluster announces, in its property `cluster_addresses`."""
