@@ -204,6 +204,15 @@ def test_an_enum_of_the_callers_script_is_found_in_the_workers_module(app, monke
     assert member is arrived(app, received)
 
 
+Mixed = Enum(
+    "Mixed", {"DAY": date(2030, 1, 2), "MARK": b"a", "RATE": Decimal("1.5"), "PAIR": (1, 2)}
+)
+
+
+def test_an_enum_may_have_any_value_that_can_be_sent(app):
+    assert [*Mixed] == arrived(app, [*Mixed])
+
+
 def test_yaml_keeps_tuples(app):
     value = {"b": (1,), "a": [2], 3: {4}}
 

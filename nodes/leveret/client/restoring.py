@@ -302,10 +302,11 @@ def convert_enum(data: object, kind: type[Enum]) -> Enum:
     """Return the member with this value, or raise ValidationError."""
     if isinstance(data, kind):
         return data
-    if isinstance(data, str):  # JSON's keys are strings
+    if not isinstance(data, int):  # msgspec finds that faster, but no date, for example
         for member in kind:
-            if member.value == data:
+            if isinstance(member.value, type(data)) and member.value == data:
                 return member
+    if isinstance(data, str):  # JSON's keys are strings
         for member in kind:
             if json.dumps(to_plain(member)) == data:
                 return member
