@@ -181,6 +181,24 @@ async def test_two_apps_get_their_own_times_for_results_and_cancels(leveret_brok
     assert {} == await stored(url, *ids[100])
 
 
+async def test_the_progress_of_a_call_that_ignores_its_result_goes_quietly(leveret_broker, caplog):
+    app, _ = make_app(5)
+
+    @app.task(bind=True, ignore_result=True)
+    async def export(self):
+        self.update_state(state="PROGRESS")
+
+    url = leveret_broker.url
+    async with worker(app, url):
+        id_ = (await export.send()).id
+        await trio.sleep(15)
+    assert {id_: ["PROGRESS"]} == await stored(url, id_)
+    await trio.sleep(10)
+
+    assert {} == await stored(url, id_)
+    assert "never reported an end" not in caplog.text
+
+
 async def test_a_chord_outlasts_result_expires_and_any_wait_of_its_tasks(leveret_broker):
     app, nap = make_app(5)
 

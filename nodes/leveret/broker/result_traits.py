@@ -29,6 +29,11 @@ class ResultTraits:
         return self._report.is_final or self._report.state in {SAVED, ""}
 
     @property
+    def expects_end(self) -> bool:
+        """Whether its call will store an end, unless it is abandoned."""
+        return lifetimes.NO_END_HEADER not in self._headers
+
+    @property
     def is_of_call(self) -> bool:
         """Whether it is a call's state, and not, for example, a run's progress."""
         return NOT_A_TASK_HEADER not in self._headers

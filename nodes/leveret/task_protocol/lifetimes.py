@@ -15,6 +15,8 @@ KEEP_HEADER: Final = "told-keep"
 """The `result_expires` of the record's app, in whole seconds. 0 means forever."""
 DUE_HEADER: Final = "told-due"
 """In the state of a call that waits for its ETA: that time, as in the call's header `eta`."""
+NO_END_HEADER: Final = "told-no-end"
+"""In the state of a call that ignores its result: no end will follow, and none is missed."""
 CHORD_START_ARGUMENT: Final = "x-leveret-chord-start"
 """The argument of a chord's queue with the time of its start, in seconds since 1970."""
 KEEP_MAX_S: Final = 100 * 365 * 86_400

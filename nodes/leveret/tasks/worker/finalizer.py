@@ -23,7 +23,7 @@ from leveret.client.tracing import extracted
 from leveret.common.backoff import Backoff
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.ids import new_id
-from leveret.task_protocol.lifetimes import DUE_HEADER, keep_header
+from leveret.task_protocol.lifetimes import DUE_HEADER, NO_END_HEADER, keep_header
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import CALL_NUMBER_HEADER, REUSABLE_HEADER, TaskMeta
 from leveret.tasks import states
@@ -745,6 +745,8 @@ class TaskFinalizer:
             run_headers |= keep_header(self._app.conf.result_expires)
             if eta is not None:
                 run_headers[DUE_HEADER] = eta.isoformat()
+            if is_explicit and task and task.is_ignored(self._app.conf, request, states.SUCCESS):
+                run_headers[NO_END_HEADER] = True
         if destination != request.reply_to and not _is_cancel(state, value):  # from Celery
             run_headers[REUSABLE_HEADER] = True
         is_branch = message.BRANCH_HEADER in request.headers

@@ -189,17 +189,17 @@ class ResultExpiry:
             if newest is None or not newest.replaces(record):
                 is_last_sign = True
                 start_ms = max(start_ms, record.due_ms)
-                keep_ms += ABANDONED_MS
+                keep_ms = keep_ms + ABANDONED_MS if record.expects_end else max(keep_ms, DAY_MS)
             elif newest.is_end:
                 return  # it goes with that end
             else:  # It is only history, which an endless task must not pile up.
                 keep_ms = max(keep_ms, DAY_MS)
         if now_ms < start_ms + keep_ms:
-            if is_last_sign:  # A later state may replace it meanwhile.
+            if is_last_sign and record.expects_end:  # A later state may replace it meanwhile.
                 keep_ms = min(keep_ms, now_ms - start_ms + max(keep_ms - ABANDONED_MS, DAY_MS))
             self._visit_later(sequence, start_ms + keep_ms, now_ms)
             return
-        if is_last_sign and record.is_of_call:
+        if is_last_sign and record.expects_end and record.is_of_call:
             self._abandoned_count += 1
             self._abandoned_example = message.key
         if message.key and (record.is_end or is_last_sign):
