@@ -25,7 +25,7 @@ from leveret.client import Retry, type_tags
 from leveret.client.core.consumer import consume_arguments
 from leveret.client.type_tags import TYPES_HEADER, ValueChanged, read_header
 from leveret.task_protocol import clock
-from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
 from leveret.tasks import App, chord, group
 from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.calls.outbox.rows import deserialize_call, serialize_call
@@ -471,3 +471,12 @@ def test_a_later_step_knows_when_its_canvas_was_sent(app, monkeypatch, mark, is_
 
     assert sent_s == step.properties.headers[message.CALLED_AT_HEADER]
     assert message.CALLED_AT_HEADER not in later.options
+
+
+def test_a_member_keeps_its_call_number_beside_the_headers_of_its_group(app):
+    app.conf.result_backend = "rpc://"
+    call = group(app.signature("echo", task_id="order-7"))
+
+    [sent] = app._sender.build_row(call, OutboxRow(app), {"headers": {"shop": 1}})[0].messages
+
+    assert {"shop", CALL_NUMBER_HEADER} <= sent.properties.headers.keys()
