@@ -86,7 +86,6 @@ def look():
 
 app.task(name="look")(look)
 app.task(name="look in a thread", pool="threads")(look)
-app.task(name="look in a process", pool="processes")(look)
 
 @app.task(name="fail")
 def fail():
@@ -160,8 +159,10 @@ stack.enter_async_context = lambda _: trio.sleep(0)
     assert [f"registered-{worker_pid}"] == [one.name for one in tmp_path.glob("registered-*")]
 
 
-def test_a_child_of_the_gevent_pool_runs_the_hooks(paper_worker):
+def test_a_child_of_the_gevent_pool_runs_the_hooks(paper_worker, tmp_path):
     pytest.importorskip("gevent")
+    in_process = 'app.task(name="look in a process", pool="processes")(look)'
+    (tmp_path / "paper.py").write_text(PAPER + in_process)
     with paper_worker("-P", "gevent") as call:
         assert STEPS == call("look")[1] == call("look in a process")[1]
 
