@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from dataclasses import replace
 from datetime import timedelta
 from uuid import uuid4
 
@@ -18,6 +19,7 @@ from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.calls.outbox.rows import MESSAGES_KEY
 from leveret.tasks.calls.outbox.sender import _send_messages
 from leveret.tasks.calls.outbox.stored_messages import encode_batch
+from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import BackendGetMetaError, TaskRevokedError
 from leveret.testing.blocking import broker
 from leveret.testing.tasks import worker
@@ -134,6 +136,15 @@ def test_a_generated_id_is_refused_after_its_end_until_it_is_forgotten(bill, amo
         bill.apply_async((20,), task_id=first.id)
     first.forget()
     assert 20 == bill.apply_async((20,), task_id=first.id).get(WITHIN_S)
+
+
+def test_celery_mode_runs_a_frozen_signature_again(bill, monkeypatch):
+    monkeypatch.setattr(dialects, "current", replace(dialects.LEVERET, reuses_generated_ids=True))
+    frozen = bill.s()
+    frozen.freeze()
+
+    assert 10 == frozen.delay(10).get(WITHIN_S)
+    assert 20 == frozen.delay(20).get(WITHIN_S)
 
 
 def test_another_process_is_refused_too(reader):

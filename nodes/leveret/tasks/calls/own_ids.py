@@ -30,10 +30,12 @@ from leveret.task_protocol.results import (
 )
 from leveret.task_protocol.revocations import REUSE_AFTER_S
 from leveret.tasks.canvas import chain, chord, group, leaf_tasks
+from leveret.tasks.config import dialects
 from leveret.tasks.endpoint.async_bridge import await_future
 from leveret.tasks.endpoint.batch import OutgoingBatch
-from leveret.tasks.endpoint.direct_reply import was_called_recently
+from leveret.tasks.endpoint.direct_reply import result_store_wait_s, was_called_recently
 from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.endpoint.result_store import await_earlier_results
 from leveret.tasks.endpoint.revocations import split_keys
 from leveret.tasks.protocol.message import CALLED_AT_HEADER
 from leveret.tasks.signature import as_list, signature
@@ -50,7 +52,8 @@ _last_number = 0
 def number_calls(app: App, call: Signature) -> dict[str, int]:
     """Number the tasks of a frozen signature whose IDs may be in use. Return them by ID.
 
-    An ID that this process has generated is only checked, and has the number 0.
+    An ID that this process has generated is only checked, and has the number 0. Celery mode
+    numbers it too, because Celery lets a program send a frozen signature again.
     """
     numbers: dict[str, int] = {}
     number = 0
@@ -59,14 +62,20 @@ def number_calls(app: App, call: Signature) -> dict[str, int]:
         id_ = options.get("task_id")
         if not isinstance(id_, str) or options.get("ignore_result") or task.task in app.workflows:
             continue
-        if not is_own_id(id_):
+        is_generated_here = is_own_id(id_)
+        if is_generated_here and not _may_have_ended(app, id_):
+            continue
+        if is_generated_here and not dialects.current.reuses_generated_ids:
+            numbers[id_] = 0
+        else:
             numbers[id_] = number = number or _next_number()
             options[CALL_NUMBER_HEADER] = number
-        elif app._results.cache.has_final_state(id_) or not (
-            app._results.is_pushed(id_) or was_called_recently(id_)
-        ):
-            numbers[id_] = 0
     return numbers
+
+
+def _may_have_ended(app: App, id_: str) -> bool:
+    is_known = app._results.is_pushed(id_) or was_called_recently(id_)
+    return app._results.cache.has_final_state(id_) or not is_known
 
 
 def note_call_time(app: App, call: Signature, called_s: int | None = None) -> None:
@@ -144,6 +153,8 @@ class CallStart:
         """
         if self._app._results.reply_to() == RESULT_STREAM:
             transport = self._app._transports.for_thread()
+            if self._late_result_wait_s():
+                transport.run_operation(self._await_late_results)
             transport.start_poll(list(self._numbers), self._find_earlier).result()
             if self._earlier:
                 transport.send(transport.run_operation(self._build_states))
@@ -152,6 +163,8 @@ class CallStart:
         """Like `announce`, for trio and asyncio."""
         if self._app._results.reply_to() == RESULT_STREAM:
             transport = self._app._transports.for_loop()
+            if self._late_result_wait_s():
+                await transport.run_operation_async(self._await_late_results)
             await await_future(transport.start_poll(list(self._numbers), self._find_earlier))
             if self._earlier:
                 await transport.send_async(await transport.run_operation_async(self._build_states))
@@ -172,6 +185,16 @@ class CallStart:
             for id_ in numbered:
                 cache.forget(id_)
             raise
+
+    def _late_result_wait_s(self) -> float:
+        """Return how long the stream may lack an end that this process got as a direct reply."""
+        has_ended = self._app._results.cache.has_final_state
+        ids = (id_ for id_, number in self._numbers.items() if number and is_own_id(id_))
+        return max((result_store_wait_s(id_) for id_ in ids if has_ended(id_)), default=0.0)
+
+    async def _await_late_results(self, channel: OperationChannel) -> None:
+        await channel.sleep(self._late_result_wait_s())
+        await await_earlier_results(channel)
 
     def _find_earlier(self, stored: StoredMessages) -> None:
         for id_, messages in stored.by_key.items():
@@ -235,7 +258,9 @@ def _refuse_unless_free(id_: str, number: int, earlier: _Earlier, *, is_revoked:
             f"the task ID {id_} was revoked, so a new call with it would be discarded too. "
             "Give the call another ID"
         )
-    is_free_for_celery = report.is_reusable and not report.is_permanent
+    is_free_for_celery = dialects.current.reuses_generated_ids or (
+        report.is_reusable and not report.is_permanent
+    )
     is_cached_for_good = is_generated_id(id_) and not (report.call_number or is_free_for_celery)
     if report.is_final and (not number or is_cached_for_good):
         raise _has_ended(id_)
