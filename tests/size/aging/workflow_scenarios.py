@@ -32,8 +32,7 @@ def runs(site):
     waiting.run(name).result()
     with pytest.raises(RunEnded):
         run.signal("late")
-    with pytest.raises(RunEnded):
-        run.cancel()
+    run.cancel()
 
 
 @repeats(

@@ -146,9 +146,8 @@ class Scenario:
             async with self._sending:
                 await self.here.cluster.restart(1)
         elif kind in {"cancel", "force"}:
-            with suppress(RunEnded):
-                await self.run.cancel_async(force=kind == "force")
-                self.cancelled_s = self.cancelled_s or clock.now().timestamp()
+            await self.run.cancel_async(force=kind == "force")
+            self.cancelled_s = self.cancelled_s or clock.now().timestamp()
             await trio.sleep(0.01)
         elif kind == "lose tasks":
             self.world.loses_tasks = True

@@ -1,9 +1,10 @@
-"""Whoever signals or cancels a run that has ended gets an error."""
+"""Whoever signals a run that has ended gets an error."""
 
 import pytest
 import trio
 
 from leveret.client import Properties, connect
+from leveret.management.task_services.workflows import run_states
 from leveret.tasks import App
 from leveret.tasks.workflows import NoAnswer, RunEnded
 from leveret.tasks.workflows.activation import WorkflowActivation
@@ -27,7 +28,7 @@ def order(app):
 
 
 @pytest.mark.parametrize("state", ["SUCCESS", "FAILURE", "CANCELLED"])
-async def test_a_signal_or_a_cancel_is_refused_and_not_stored(app, order, state):
+async def test_a_signal_is_refused_and_not_stored_and_a_cancel_changes_nothing(app, order, state):
     async with serving(app) as here:
         run = await order.start_async("7", fails=state == "FAILURE")
         if state == "CANCELLED":
@@ -38,13 +39,11 @@ async def test_a_signal_or_a_cancel_is_refused_and_not_stored(app, order, state)
             await run.signal_async("paid")
         with pytest.raises(NoAnswer):
             await run.update_async("paid")
-        if state == "CANCELLED":
-            await run.cancel_async()
-        else:
-            with pytest.raises(RunEnded, match="the cancel"):
-                await run.cancel_async()
-        if state != "CANCELLED":
-            assert before == await here.api.get(f"{RUNS}/order/7/history")
+        assert before == await here.api.get(f"{RUNS}/order/7/history")
+        await run.cancel_async()
+        await trio.sleep(5)
+        with pytest.raises(RunEnded, match=state):
+            await run.signal_async("paid")
 
 
 async def test_a_signal_is_refused_before_the_run_is_listed_as_ended(app, order, monkeypatch):
@@ -130,3 +129,30 @@ async def test_a_signal_that_a_run_never_reads_is_logged(app, leveret_worker, ca
         await run
 
     assert 1 == caplog.text.count("has ended without reading these signals: paid")
+
+
+async def test_a_signal_to_a_paused_run_does_not_read_its_whole_history(app, monkeypatch, done):
+    steps = [trio.lowlevel.checkpoint]
+    read_all = run_states._read_all
+
+    async def count(*args):
+        done.append("read")
+        return await read_all(*args)
+
+    @app.workflow
+    async def order(flow):
+        await flow.call(steps[-1])
+        await flow.wait_for("paid")
+
+    async with serving(app):
+        run = await order.send()
+        await trio.sleep(5)
+        steps.append(trio.sleep_forever)
+        await run.signal_async("item")
+        await trio.sleep(5)
+        monkeypatch.setattr(run_states, "_read_all", count)
+        for _ in range(40):
+            await run.signal_async("item")
+        assert "PAUSED" == await run.status_async()
+
+    assert len(done) <= 2

@@ -39,14 +39,14 @@ async def check_exists(run: str, channel: OperationChannel) -> None:
 async def check_receiver(
     run: str, record: Record, channel: OperationChannel, *, may_be_sent: bool = False
 ) -> None:
-    """Raise an error unless a run can still act on a record.
+    """Raise an error unless a run exists, and is still open if the record is a signal.
 
     may_be_sent: a worker that has died may have sent this record, and it may have ended the run.
 
     Raises:
-        UnknownRun: there is no such run. RunEnded, NoAnswer: it has ended.
+        UnknownRun: there is no such run. RunEnded, NoAnswer: it has ended before a signal.
     """
-    if record.kind not in {records.SIGNAL, records.CANCEL}:
+    if record.kind != records.SIGNAL:
         await check_exists(run, channel)
         return
     request = GetRunState(run, record_id=record.id if may_be_sent else "")
@@ -57,10 +57,7 @@ async def check_receiver(
     if record.reply_to:
         workflow, id_ = records.split_history_queue_name(run)
         raise NoAnswer(f"run {id_} of {workflow} has ended without answering this update")
-    if record.kind == records.SIGNAL:
-        raise RunEnded.before(run, f"the signal {record.name!r}", found.state)
-    if found.state != records.CANCELLED:
-        raise RunEnded.before(run, "the cancel", found.state)
+    raise RunEnded.before(run, record.name, found.state)
 
 
 async def find_state(run: str, channel: OperationChannel) -> RunState | None:

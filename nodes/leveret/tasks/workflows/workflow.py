@@ -586,9 +586,6 @@ class Run(Generic[T]):
         force: don't wait for the calls that are under way, and end the run after at most five
             seconds of clean-up.
         terminate: interrupt those calls, also in child runs, as `revoke(terminate=True)` does.
-
-        Raises:
-            RunEnded: the run has already ended, and not by a cancel.
         """
         self._send(self._cancel_record(force=force, terminate=terminate))
 

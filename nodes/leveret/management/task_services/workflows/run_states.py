@@ -114,6 +114,11 @@ async def _find_state(context: NodeContext, queue: Queue, stored: QueueState) ->
         inputs = [] if end_sequence else [one for one in later if one.kind in _INPUT_KINDS]
         is_id_free = bool(end_sequence) and any(one.kind == records.ID_FREED for one in later)
         latest_input = (inputs[0].id, inputs[0].at_ms) if inputs else ("", 0)
+        if known is not None and known.state == listed == records.STATE_PAUSED:
+            # Or each signal to a paused run would cost a pass over its history.
+            added_count = stored.next_sequence - known.version[0]
+            if added_count <= len(later) and not end_sequence:
+                state = known.state
         has_just_ended = end_sequence and listed == records.STATE_RUNNING
         if state != listed and not has_just_ended:
             state, end_sequence, is_id_free = await _read_all(context, queue, stored)
