@@ -147,3 +147,73 @@ def test_a_comparison_calls_no_factory_that_may_have_an_effect():
     draft = as_dataclass({"number": ("default_factory", lambda: next(numbers))})("hi")
     arguments_text(partial(print, draft))
     assert 1 == next(numbers)
+
+
+@pytest.mark.parametrize(("record_format", "status"), [(3, "RUNNING"), (None, "PAUSED")])
+async def test_a_run_keeps_its_rule_after_a_restart_and_in_a_child(
+    app, leveret_worker, monkeypatch, record_format, status
+):
+    child = changing(app)
+
+    @app.workflow
+    async def parent(flow, *, is_first=True):
+        if is_first:
+            await flow.restart(is_first=False)
+        await flow.with_options(id="child").call(child)
+
+    async with leveret_worker(app, kill="after_step"):
+        with monkeypatch.context() as caller:
+            caller.setattr(records, "RECORD_FORMAT", record_format or records.RECORD_FORMAT)
+            await parent.send()
+        await trio.sleep(10)
+        assert status == await child.run("child").status_async()
+
+
+@pytest.mark.parametrize(("later", "status"), [("ada", "RUNNING"), ("bob", "PAUSED")])
+async def test_only_the_runs_own_variables_are_arguments_of_a_lambda(
+    app, leveret_worker, later, status
+):
+    customers = chain(["ada"], repeat(later))
+    paid = []
+
+    async def pay(flow, customer):
+        await flow.call(lambda: paid.append(customer))
+
+    @app.workflow
+    async def main(flow):
+        await pay(flow, next(customers))
+        await flow.wait_for("end")
+
+    async with leveret_worker(app, kill="after_step"):
+        run = await main.send()
+        await trio.sleep(5)
+        assert status == await run.status_async()
+
+
+@pytest.mark.parametrize("kind", ["function", "task", "workflow"])
+@pytest.mark.parametrize(
+    ("args", "keywords", "status"),
+    [((1, 2), {}, "RUNNING"), ((), {"b": 2, "a": 1}, "RUNNING"), ((2, 1), {}, "PAUSED")],
+)
+async def test_an_argument_may_move_between_position_and_keyword(
+    app, leveret_worker, kind, args, keywords, status
+):
+    async def add(a, b): ...
+
+    async def child(flow, a, b): ...
+
+    target = {"function": add, "task": app.task(add), "workflow": app.workflow(child)}[kind]
+    steps = [partial(target, 1, b=2)]
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(steps[-1])
+        await flow.wait_for("end")
+
+    async with leveret_worker(app):
+        run = await main.send()
+        await trio.sleep(5)
+        steps.append(partial(target, *args, **keywords))
+        await run.signal_async("other")
+        await trio.sleep(5)
+        assert status == await run.status_async()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from datetime import date, time, timedelta
@@ -14,11 +14,12 @@ from enum import Enum
 from functools import partial
 from hashlib import blake2b
 from pathlib import PurePath
-from types import CodeType, FunctionType
+from types import CellType, CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from leveret.tasks.runtime.validation import convert_arguments
+from leveret.tasks.support.introspection import signature_of
 
 from .fields import field_defaults, field_names
 
@@ -143,7 +144,9 @@ class ArgumentsText(NamedTuple):
 
     whole: str
     without_defaults: str
-    """The same without the fields that have their defaults, so that a class can get a new one."""
+    """The same without the fields that have their defaults, so that a class can get a new one.
+
+    It also lacks a lambda's variables from outside the workflow, which steps may change."""
 
     def digests(self) -> tuple[str, str]:
         """Return a digest of each text. The second is empty if the texts are equal."""
@@ -151,22 +154,58 @@ class ArgumentsText(NamedTuple):
         return digest(self.whole), "" if is_equal else digest(self.without_defaults)
 
 
-def arguments_text(call: partial[Any]) -> ArgumentsText:
-    """Return the data in a call's arguments."""
+def arguments_text(call: partial[Any], workflow: object = None) -> ArgumentsText:
+    """Return the data in the arguments of a call that the function `workflow` makes."""
     arguments: list[object] = [call.args, call.keywords]
+    own_arguments = arguments
     if isinstance(call.func, FunctionType) and _lambda_code(call.func) is not None:
         arguments.append(call.func.__defaults__)
-        for cell in call.func.__closure__ or ():
-            with suppress(ValueError):  # the variable has no value yet
-                arguments.append(cell.cell_contents)
+        cells = call.func.__closure__ or ()
+        outer_ids = _reachable_cell_ids(workflow)
+        own_arguments = [*arguments, *_contents(one for one in cells if id(one) not in outer_ids)]
+        arguments += _contents(cells)
     reader = _DataReader(omits_defaults=False)
     try:
         whole = json.dumps(reader.read(arguments))
-        if not reader.has_seen_fields:
+        if not reader.has_seen_fields and len(own_arguments) == len(arguments):
             return ArgumentsText(whole, whole)
-        return ArgumentsText(whole, json.dumps(_DataReader(omits_defaults=True).read(arguments)))
+        own = _DataReader(omits_defaults=True).read(own_arguments)
+        return ArgumentsText(whole, json.dumps(own))
     except Exception:  # noqa: BLE001 - a cycle, or a property of the user's class that raises
         return ArgumentsText("", "")
+
+
+def respellings(call: partial[Any], function: Callable[..., object]) -> Iterator[partial[Any]]:
+    """Yield the same call with each number of positional arguments that `function` can get."""
+    try:
+        bound = signature_of(function).bind(*call.args, **call.keywords)
+    except (TypeError, ValueError):
+        return
+    args = list(bound.args)
+    keywords = bound.kwargs
+    parameters = list(bound.signature.parameters.values())[: len(args)]
+    yield partial(call.func, *args, **keywords)
+    while parameters and (last := parameters.pop()).kind is last.POSITIONAL_OR_KEYWORD:
+        keywords[last.name] = args.pop()
+        yield partial(call.func, *args, **keywords)
+
+
+def _contents(cells: Iterable[CellType]) -> Iterator[object]:
+    for cell in cells:
+        with suppress(ValueError):  # the variable has no value yet
+            yield cell.cell_contents
+
+
+def _reachable_cell_ids(function: object) -> set[int]:
+    """Identify the variables around a function and its helpers, which all runs share."""
+    ids: set[int] = set()
+    values = [function]
+    while values:
+        if isinstance(value := values.pop(), FunctionType):
+            cells = [cell for cell in value.__closure__ or () if id(cell) not in ids]
+            ids.update(map(id, cells))
+            values += _contents(cells)
+    return ids
 
 
 class _DataReader:

@@ -161,7 +161,9 @@ class StepCaller:
         name = f"start {workflow.name}"
         arguments = calls.arguments_text(call)
         self._check_keys(name, arguments.whole)
-        run_id = await self._await_step("send", name, call=call, arguments=arguments.digests())
+        run_id = await self._await_step(
+            "send", name, call=call, arguments=arguments.digests(), function=_function_of(workflow)
+        )
         return workflow.run(run_id)
 
     async def _call(self, call: partial[Any], key_name: str, *, on_asyncio: bool = False) -> Any:
@@ -184,7 +186,7 @@ class StepCaller:
             qualname = self._options.name or calls.qualified_name(target, self._workflow.function)
             name = qualname.rpartition(".")[2] if self._options.name else calls.short_name(target)
         self._options.check_for(kind)
-        arguments = calls.arguments_text(call)
+        arguments = calls.arguments_text(call, self._workflow.function)
         self._check_keys(name, arguments.whole)
         step = self._new_step(
             kind,
@@ -194,6 +196,7 @@ class StepCaller:
             qualname=qualname,
             former_name=former_name,
             arguments=arguments.digests(),
+            function=_function_of(target),
             on_asyncio=on_asyncio,
         )
         step.borrowed_keys = self._borrow_keys(step, arguments.whole)
@@ -632,3 +635,10 @@ class _RunLogger(logging.LoggerAdapter[logging.Logger]):
 
     def isEnabledFor(self, level: int) -> bool:  # noqa: N802 - the name in `logging`
         return not self._replay.is_repeating and super().isEnabledFor(level)
+
+
+def _function_of(target: Callable[..., object]) -> Callable[..., object]:
+    """Return a function that has the parameters of a step's function, task or workflow."""
+    if isinstance(target, WorkflowDefinition):
+        return partial(target.function, None)
+    return target.run if isinstance(target, RunnableTask) else target

@@ -26,6 +26,7 @@ from leveret.tasks.exceptions import (
 )
 from leveret.tasks.protocol import serialization
 
+from . import calls
 from .diagnostics import running_code
 from .direct_sends import DirectSends
 from .errors import Mismatch, is_outdated
@@ -335,7 +336,8 @@ class Replay:
         text = (
             f"step {step.step_id} ({step.name}) was recorded with other arguments than the code "
             f"passes now ({self.scheduler.awaiting_line(step)}). Either the code has changed, or "
-            "it isn't deterministic: it may loop over a set, or read the clock"
+            "it isn't deterministic: it may loop over a set, or read the clock or a random ID, "
+            "also in a field's default"
         )
         is_strict = self._is_strict
         if is_strict is None:
@@ -355,8 +357,18 @@ class Replay:
 
 
 def _has_same_arguments(step: Step, record: Record) -> bool:
-    """Return whether the arguments are equal, except for fields that have their defaults."""
-    whole, non_defaults = step.arguments
+    """Return whether the arguments are equal, be they passed by position or by keyword."""
+    if _matches(step.arguments, record):
+        return True
+    if step.call is None or step.function is None:
+        return False
+    others = calls.respellings(step.call, step.function)
+    return any(_matches(calls.arguments_text(call).digests(), record) for call in others)
+
+
+def _matches(digests: tuple[str, str], record: Record) -> bool:
+    """Return whether a record has these arguments, except for fields that have their defaults."""
+    whole, non_defaults = digests
     if record.arguments == whole:
         return True
     return (record.non_defaults or record.arguments) == (non_defaults or whole)

@@ -69,6 +69,8 @@ class Step:
     """The name of a signature, or of a task in a `partial`, in a record without a `format`."""
     arguments: tuple[str, str] = ("", "")
     """The digests for a record's `arguments` and `non_defaults`."""
+    function: Callable[..., object] | None = None
+    """The function whose parameters the arguments are for."""
     key_name: str = ""
     """The name from which the step's idempotency key is derived."""
     borrowed_keys: str = ""

@@ -45,6 +45,7 @@ from .reader import HistoryReader
 from .replay import Replay
 from .scheduler import Step
 from .state_reader import check_receiver
+from .stored import histories
 from .workflow import Run, Workflow
 from .writer import UNSTORABLE_ERRORS, RunWriter, failure_meta
 
@@ -531,7 +532,12 @@ class StepExecutor:
             arguments = call.args, call.keywords
             await self._writer.send(
                 call.func.start_message(
-                    key, run_id or key, arguments, reply_to, tenant=self._history.tenant
+                    key,
+                    run_id or key,
+                    arguments,
+                    reply_to,
+                    tenant=self._history.tenant,
+                    record_format=histories.child_format(self._history) if reply_to else None,
                 )
             )
         else:

@@ -285,6 +285,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         reply_to: str | None,
         *,
         tenant: str = "",
+        record_format: int | None = None,
     ) -> OutgoingMessage:
         """Return the message that starts a run. Its result goes to `reply_to`, as `start_id`.
 
@@ -295,7 +296,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         # would pause the run.
         args, kwargs = convert_arguments(self.function, (None, *arguments[0]), arguments[1])
         start = Record(records.START, start_id, reply_to=reply_to, traceparent=traceparent())
-        start.format = records.RECORD_FORMAT
+        start.format = record_format or records.RECORD_FORMAT
         start.tenant = tenant
         if self.timeout_s is not None:
             start.due_ms = messages.now_ms() + round(self.timeout_s * 1000)

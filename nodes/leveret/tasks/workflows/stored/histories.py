@@ -43,6 +43,11 @@ def checks_arguments(history: History, *written: Record) -> bool:
     return all(record.format >= ARGUMENT_CHECKS_FORMAT for record in (history.start, *written))
 
 
+def child_format(parent: History) -> int | None:
+    """Return the format for a child's start, if it must have its parent's rule for arguments."""
+    return None if checks_arguments(parent) else ARGUMENT_CHECKS_FORMAT - 1
+
+
 class KeyVersion:
     """Finds the position from which a run's branches have keys of their own."""
 
