@@ -92,6 +92,9 @@ async def _revoke(
     # Revoke the matching calls by ID, too. A revoked stamp doesn't apply to calls that are made
     # much later, and not every call says when it was made.
     await store.add([id_ for id_ in found.names if id_ not in keys], request.signal)
+    if found.revocation_ids:
+        await store.add(found.revocation_ids, request.signal)
+        await store.announce(found.revocation_ids, {}, request.signal)
     context.runs_with_revocations.add(vhost, found.runs)
     names = await _end_calls(context, vhost, request, ids, found, start)
     return revocations.Revoked(

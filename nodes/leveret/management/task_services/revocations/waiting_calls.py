@@ -38,6 +38,7 @@ from leveret.management.operations.table import OperationError
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
+from leveret.task_protocol.revocations import revocation_id
 
 from .store import catch_up
 
@@ -62,6 +63,8 @@ class FoundCalls(msgspec.Struct):
     """The calls that are steps of workflows."""
     runs: list[str] = []
     """The history queues of those steps."""
+    revocation_ids: list[str] = []
+    """The IDs that revoke the steps which an operator's retry has sent again."""
     waiting_ids: list[str] = []
     """The ID of each ready or delayed message of a step, unless a worker has announced the step."""
     returned_ids: list[str] = []
@@ -99,6 +102,7 @@ async def find_calls(
         found.holders += reply.holders
         found.step_ids += reply.step_ids
         found.runs += reply.runs
+        found.revocation_ids += reply.revocation_ids
         found.waiting_ids += reply.waiting_ids
         found.returned_ids += reply.returned_ids
         for id_, uids in reply.queues.items():
@@ -173,6 +177,8 @@ class _QueueSearch:
         if is_history_queue(call.reply_to):
             found.step_ids.append(call.id)
             found.runs.append(call.reply_to)
+            if (id_ := revocation_id(call.id, call.headers)) != call.id:
+                found.revocation_ids.append(id_)
             is_waiting = call.message.place in {"ready", "delayed"}
             if is_waiting and digest_of(call.id) not in self._announced_digests:
                 found.waiting_ids.append(call.id)
