@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from leveret.tasks import App
 from leveret.testing.tasks import worker
 from tests.support.browser import Visitor, needs_browser, visited
 from tests.support.management.workflows import Shop
@@ -81,3 +82,35 @@ async def test_a_phone_shows_the_workflow_and_the_signal_of_a_waiting_run(driver
             await here.does(steps)
         finally:
             driver.execute_cdp_cmd("Emulation.clearDeviceMetricsOverride", {})
+
+
+async def test_a_retry_keeps_the_key_unless_the_operator_asks_for_a_new_one(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        visitor.log_in()
+        for count in 1, 2:
+            visitor.go("/workflows/%2F/order/7")
+            visitor.until(lambda count=count: len(keys) == count, "the attempt")
+            visitor.see(f"LookupError: attempt {count}")
+            visitor.click("Retry from the failed step")
+            if count == 2:
+                visitor.find("//dialog[@open]//input[@name='new_keys']").click()
+            visitor.click("Retry")
+        visitor.see("succeeded")
+
+    app = App("shop", backend="rpc://", set_as_current=False)
+    keys = []
+
+    async def charge(key):
+        keys.append(key)
+        if len(keys) < 3:
+            raise LookupError(f"attempt {len(keys)}")
+
+    @app.workflow(name="order")
+    async def order(flow):
+        await flow.call(charge, flow.key)
+
+    async with visited(driver) as here, worker(app, here.broker.url):
+        await order.start_async("7")
+        await here.does(steps)
+
+    assert keys[0] == keys[1] != keys[2]
