@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 class KnownRunState(NamedTuple):
     """The state of a workflow run, for as long as its history has this `version`."""
 
-    version: object
+    version: tuple[int, int, str]
     state: str
     start_id: str
     end_sequence: int

@@ -637,7 +637,7 @@ class _RunLogger(logging.LoggerAdapter[logging.Logger]):
         return not self._replay.is_repeating and super().isEnabledFor(level)
 
 
-def _function_of(target: Callable[..., object]) -> Callable[..., object]:
+def _function_of(target: WorkflowDefinition | Callable[..., object]) -> Callable[..., object]:
     """Return a function that has the parameters of a step's function, task or workflow."""
     if isinstance(target, WorkflowDefinition):
         return partial(target.function, None)
