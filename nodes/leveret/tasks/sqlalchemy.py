@@ -22,7 +22,7 @@ from . import signals
 from .app.base import _apps
 from .calls.outbox import OUTBOX_TABLE_NAME, log
 from .calls.outbox.relay import OutboxRelay
-from .calls.outbox.rows import Draft, serialize_call
+from .calls.outbox.rows import Uncommitted, serialize_call
 from .calls.outbox.sender import OutboxSender
 from .calls.outbox.starts import Search, search_providers
 from .calls.outbox.table import Row
@@ -83,7 +83,7 @@ class _Inserted(NamedTuple):
 
     instance: object
     row: Row
-    draft: Draft | None
+    uncommitted: Uncommitted
     connection: Connection
     database: Database
 
@@ -171,12 +171,12 @@ class Outbox:
 
         options: as for `apply_async`.
         """
-        result, text, draft = serialize_call(self.app, task, args, kwargs, options)
+        result, text, uncommitted = serialize_call(self.app, task, args, kwargs, options)
         current = session() if callable(session) else session  # a scoped session
         sync_session = cast("Session", getattr(current, "sync_session", current))
         instance = self._row_class()
         instance.call = text
-        instance.draft = draft
+        instance.uncommitted = uncommitted
         if sync_session.bind is None:
             self._add_bind(sync_session, instance)
         if self.engine is None or self.engine.dialect.is_async:
@@ -226,14 +226,15 @@ class Outbox:
                 database.require_same(connection)
             guard_transactions(connection.engine)
             self._checked_dialects.add(connection.dialect)
-        database.require_fit(connection, instance.call, copies=2 if instance.draft else 1)
+        copies = 2 if instance.uncommitted.draft else 1
+        database.require_fit(connection, instance.call, copies=copies)
 
     def _after_insert(self, _mapper: object, connection: Connection, instance: Any) -> None:
         database = self._database_of(connection)
         row = Row(instance.id, instance.call)
-        inserted = _Inserted(instance, row, instance.draft, connection, database)
+        inserted = _Inserted(instance, row, instance.uncommitted, connection, database)
         inspect(instance).session.info.setdefault(self, []).append(inserted)
-        instance.draft = None
+        instance.uncommitted = instance.uncommitted._replace(draft=None)
 
     def _database_of(self, connection: Connection) -> Database:
         options = connection.get_execution_options()
@@ -263,11 +264,14 @@ class Outbox:
         is_committed = session.info.pop((self, "committed"), False)
         databases: dict[Database, None] = {}
         for inserted in session.info.pop(self, ()):
+            is_kept = is_committed and inspect(inserted.instance).identity
+            if is_kept:
+                inserted.uncommitted.hide_earlier_results(self.app)
             if inserted.connection.in_transaction():
                 self._await_outer_commit(inserted)
                 continue
             databases[inserted.database] = None  # with AUTOCOMMIT, a rollback keeps the row
-            if is_committed and inserted.draft and inspect(inserted.instance).identity:
+            if is_kept and inserted.uncommitted.draft:
                 self._finish_draft(session, inserted)
         for database in databases:
             self._send_from(database)
@@ -281,7 +285,7 @@ class Outbox:
             database.sender.finish_own(SessionTable(database, session, bind), row)
 
     def _await_outer_commit(self, inserted: _Inserted) -> None:
-        _, _, draft, connection, database = inserted
+        _, _, (draft, _), connection, database = inserted
         self._sending_database(database).sender.adopt([draft] if draft else [])
         if connection not in database.awaited_connections:
             database.awaited_connections.add(connection)

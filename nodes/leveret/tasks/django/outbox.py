@@ -18,7 +18,7 @@ from leveret.task_protocol.ids import id_text
 from leveret.tasks.app.base import _apps
 from leveret.tasks.calls.outbox import OUTBOX_TABLE_NAME
 from leveret.tasks.calls.outbox.relay import OutboxRelay
-from leveret.tasks.calls.outbox.rows import Draft, find_call, own_rows, serialize_call
+from leveret.tasks.calls.outbox.rows import Uncommitted, find_call, own_rows, serialize_call
 from leveret.tasks.calls.outbox.sender import OutboxSender
 from leveret.tasks.calls.outbox.starts import Search
 from leveret.tasks.calls.outbox.table import Columns, Row, require_mysql_fit
@@ -54,11 +54,11 @@ def send_on_commit(
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
 
     using = using or DEFAULT_DB_ALIAS
-    result, text, draft = serialize_call(app, task, args, kwargs, options)
+    result, text, uncommitted = serialize_call(app, task, args, kwargs, options)
     _require_fit(using, text)
     _get_sender(app, using).is_used = True
     row = Row(OutboxCall.objects.using(using).create(call=text).pk, text)
-    transaction.on_commit(partial(_on_commit, app, using, row, draft), using=using)
+    transaction.on_commit(partial(_on_commit, app, using, row, uncommitted), using=using)
     return result
 
 
@@ -110,8 +110,9 @@ def guard_transactions(connection: Any, **_: object) -> None:
         connection.close = close
 
 
-def _on_commit(app: App, using: str, row: Row, draft: Draft | None) -> None:
-    if draft is not None:
+def _on_commit(app: App, using: str, row: Row, uncommitted: Uncommitted) -> None:
+    uncommitted.hide_earlier_results(app)
+    if uncommitted.draft is not None:
         _get_sender(app, using).finish_own(_Table(app, using), row)
     # In a test, another connection wouldn't see the rows, and would keep the database in use.
     if _is_under_test() or connections[using].in_atomic_block or _is_in_memory(using):

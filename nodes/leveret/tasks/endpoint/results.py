@@ -243,6 +243,8 @@ class Results:
                 self.take_reply(reply)
             return self.cache.meta(task_id)
         meta = self._decode_states(task_id, stored)
+        if 0 < meta.call_number < (cached := self.cache.meta(task_id)).call_number:
+            return cached  # this process has committed a later call to an outbox
         meta.is_history_partial = True
         if meta.is_ready:  # any other state would get ahead of those that `get` reads
             self.cache.record(meta, meta.date_done and meta.date_done.isoformat())

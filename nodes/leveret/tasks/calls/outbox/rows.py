@@ -95,6 +95,23 @@ class Draft:
     caller: CallerContext = field(default_factory=CallerContext)
 
 
+class Uncommitted(NamedTuple):
+    """What a caller keeps of a call until its transaction ends.
+
+    numbers: the numbers of the calls whose IDs may be in use, by ID.
+    """
+
+    draft: Draft | None
+    numbers: Mapping[str, int]
+
+    def hide_earlier_results(self, app: App) -> None:
+        """Make this process wait for the committed calls' results, even before they are sent."""
+        for id_, number in self.numbers.items():
+            if number:
+                # An earlier result without a number takes this one, and must still be replaced.
+                app._results.cache.begin_call(id_, number - 1)
+
+
 def own_rows(
     app: App, apps: Sequence[App], has: Callable[[str], Any], *, any_name: bool = False
 ) -> Any:
@@ -147,8 +164,8 @@ def serialize_call(
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
-) -> tuple[Any, str, Draft | None]:
-    """Return the call's result object, its row's text, and a draft to hold until the commit.
+) -> tuple[Any, str, Uncommitted]:
+    """Return the call's result object, its row's text, and what to hold until the commit.
 
     Raises:
         TypeError, ValueError: an argument can't be serialized or is too large, or an option is
@@ -200,7 +217,7 @@ def serialize_call(
         stored[RESERVED_KEY] = process_tag()
         draft = own_drafts[stored[ID_KEY]] = Draft(deepcopy(call))
     _keep_context(stored[ID_KEY], batch)
-    return result, json.dumps(stored), draft
+    return result, json.dumps(stored), Uncommitted(draft, batch.own_ids or {})
 
 
 def _build(
