@@ -15,6 +15,7 @@ from enum import Enum, Flag, IntEnum, StrEnum
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -32,6 +33,7 @@ from leveret.tasks.calls.outbox.rows import deserialize_call, serialize_call
 from leveret.tasks.calls.outbox.stored_messages import with_reply_to
 from leveret.tasks.config import dialects
 from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.exceptions import InvalidTaskError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
@@ -85,6 +87,7 @@ VALUES = [
     *({Size.LARGE: Coat.WHITE, Coat.BROWN: Size.SMALL, Status.OPEN: 1}, {Coat.BROWN}),
     *(Counter([1, 1]), OrderedDict(b=(1,), a=[2]), Point(1, 2), Text("hare"), Day(2030, 1, 2)),
     *(Price("1.5"), lazy(lambda: "Welcome", str)(), {"__type__": "date", "__value__": 1, "a": 2}),
+    datetime(2026, 11, 1, 1, 30, tzinfo=ZoneInfo("America/New_York")),
 ]
 
 
@@ -211,6 +214,37 @@ Mixed = Enum(
 
 def test_an_enum_may_have_any_value_that_can_be_sent(app):
     assert [*Mixed] == arrived(app, [*Mixed])
+
+
+NEW_YORK = ZoneInfo("America/New_York")
+REPEATED = datetime(2026, 11, 1, 1, 30, tzinfo=NEW_YORK)
+SKIPPED = datetime(2026, 3, 8, 2, 30, tzinfo=NEW_YORK)
+
+
+@pytest.mark.parametrize("serializer", ["json", "msgpack"])
+@pytest.mark.parametrize("at", [REPEATED, REPEATED.replace(fold=1), SKIPPED])
+def test_a_datetime_keeps_its_zone(app, serializer, at):
+    for value in at, {at: (at,)}, [*[datetime.now(UTC)] * 40, at], [{"at": at}] * 40:
+        assert repr(value) == repr(arrived(app, value, serializer=serializer))
+
+
+def test_a_datetime_keeps_its_zone_under_annotations_and_shared_tags(app, maybe):
+    @app.task(shared=False, convert_values=True)
+    def feed(at: datetime, rows: Sequence[tuple[datetime | None, Hare | None]]): ...
+
+    args = REPEATED, [(maybe(REPEATED), maybe(Hare("hazel"))) for _ in range(1500)]
+    sent = sent_call(app, *args)
+    request = message.decode(sent.properties, sent.body, ACCEPT)
+
+    assert args == feed._convert_arguments(request.args, {})[0]
+
+
+def test_a_zone_that_the_receiver_lacks_is_an_error(app):
+    sent = sent_call(app, REPEATED)
+    header = sent.properties.headers[TYPES_HEADER].replace("New_York", "Warren")
+
+    with pytest.raises(InvalidTaskError, match="tzdata"):
+        serialization.decode(None, sent.body, ACCEPT, header)
 
 
 def test_yaml_keeps_tuples(app):

@@ -62,6 +62,7 @@ class Tag(NamedTuple):
         because the data doesn't show whether it was set.
     bases: the typed base classes, for a receiver that doesn't have the class itself. An enum has
         none. If its value won't do for its member, this says where to find its class instead.
+        For a datetime, it names the zone.
     change: why the value doesn't survive, if it converts to something else.
     is_invalid: the value doesn't even fit the annotations of its own class.
     """

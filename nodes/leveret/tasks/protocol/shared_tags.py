@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import datetime
 from enum import Enum
 from itertools import chain
 from typing import Any, Final
@@ -15,7 +16,7 @@ from typing import Any, Final
 from leveret.client.type_tags import SEQUENCES, Tag, tag_with_parts
 
 from .tagged import SIGNATURE_KEYS, Tagged
-from .tagging import KEPT_TYPES, Tagger
+from .tagging import Tagger, is_kept_scalar
 
 _CONTAINERS: Final = {"dict": dict, **SEQUENCES}
 
@@ -30,7 +31,7 @@ def compact_tag(value: object, tagger: Tagger) -> Tag | None:
 
 
 def _shared_tag(values: Sequence[Any], tagger: Tagger) -> Tag | None:
-    others = [one for one in values if type(one) not in KEPT_TYPES]
+    others = [one for one in values if not is_kept_scalar(one)]
     kinds = {_container_kind(kind, tagger) for kind in set(map(type, others))}
     has_signature = kinds == {"dict"} and any(one.keys() >= SIGNATURE_KEYS for one in others)
     if None not in kinds and len(kinds) == 1 and not has_signature:
@@ -79,6 +80,7 @@ def _key_tag(keys: Sequence[object], tagger: Tagger) -> Tag | None:
 
 
 def _examples(keys: Sequence[object]) -> list[object]:
-    """Return one key of each class. Only a key that has arrived with a tag may differ from it."""
+    """Return one key of each class, unless keys of one class may have different tags."""
     by_class = dict(zip(map(type, keys), keys, strict=True))
-    return list(keys if any(issubclass(kind, Tagged) for kind in by_class) else by_class.values())
+    may_differ = any(issubclass(kind, Tagged | datetime) for kind in by_class)
+    return list(keys if may_differ else by_class.values())

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from datetime import date, time
+from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from functools import partial
@@ -28,6 +28,7 @@ from leveret.client.type_tags import (
 from leveret.client.typed_values import convert
 
 from .enum_paths import find_member, has_path, require_member
+from .time_zones import has_zone, restore_zone
 
 SERIALIZED_WITH_TYPE: Final = (date, time, UUID, Decimal)
 """The classes that the serializers restore without an annotation, except in dictionary keys."""
@@ -105,10 +106,16 @@ def rebuild(data: Any, tag: Tag | None) -> Any:
         step = data[1] - data[0] if len(data) > 1 else 1
         return range(data[0], data[0] + step * len(data), step) if data else range(0)
     elif tag.kind in LEAVES:
-        return None if data is None else convert(data, LEAVES[tag.kind])
+        return None if data is None else _rebuild_leaf(data, tag)
     elif has_path(tag) and (member := find_member(data, tag)) is not None:
         return member
     return attach(data, tag)
+
+
+def _rebuild_leaf(data: object, tag: Tag) -> object:
+    if has_zone(tag):
+        return restore_zone(convert(data, datetime), tag)
+    return convert(data, LEAVES[tag.kind])
 
 
 def _rebuild_key(key: Any, tag: Tag | None) -> Any:

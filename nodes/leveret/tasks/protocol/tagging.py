@@ -21,9 +21,10 @@ from leveret.client.typed_values import is_typed_class, to_plain
 
 from .enum_paths import tag_with_path
 from .tagged import SERIALIZED_WITH_TYPE, SIGNATURE_KEYS, Tagged, has_typed_parts
+from .time_zones import tag_with_zone, zone_name
 
-KEPT_TYPES: Final = PLAIN_TYPES | {bytes, datetime, date, time, UUID, Decimal}
-"""The serializers restore these by themselves, except as keys."""
+KEPT_TYPES: Final = PLAIN_TYPES | {bytes, date, time, UUID, Decimal}
+"""The serializers restore these by themselves, except as keys. A datetime may lose its zone."""
 _TEXT: Final = frozenset({str})
 _LIST: Final = frozenset({list})
 _LIST_AND_TUPLE: Final = frozenset({list, tuple})
@@ -43,12 +44,15 @@ def needs_no_tags(value: object, *, is_exact: bool) -> bool:
         if kind is dict:
             keys += one
             pending += (_with_listed_args(one) if "task" in one else one).values()
+        elif kind is datetime:
+            if is_exact and zone_name(one):
+                return False
         elif kind not in sequence_types:
             return False
         elif len(one) <= _SHORT_LIST_MAX:
             pending += one
         # Most long lists have items of one kind. Those need no loop in Python.
-        elif not (kinds := set(map(type, one)) - KEPT_TYPES):
+        elif not (kinds := _kinds_to_inspect(one)):
             continue
         elif kinds <= sequence_types:
             pending.append(list(chain.from_iterable(_only(kinds, one))))
@@ -58,6 +62,18 @@ def needs_no_tags(value: object, *, is_exact: bool) -> bool:
         else:
             pending += one
     return (_TEXT if is_exact else PLAIN_TYPES).issuperset(map(type, keys))
+
+
+def _kinds_to_inspect(items: Iterable[Any]) -> set[type]:
+    kinds = set(map(type, items)) - KEPT_TYPES
+    if datetime in kinds and not any(map(zone_name, _only({datetime}, items))):
+        kinds.remove(datetime)
+    return kinds
+
+
+def is_kept_scalar(value: object) -> bool:
+    """Return whether a value is a scalar that the serializers restore by themselves."""
+    return type(value) in KEPT_TYPES or (type(value) is datetime and not zone_name(value))
 
 
 def _only(kinds: set[type], items: Iterable[Any]) -> Iterator[Any]:
@@ -96,6 +112,8 @@ class Tagger:
             return _PLAIN_TUPLE if self._is_exact else None
         if kind is dict or kind is list or kind is tuple:
             return self._describe_container(value)
+        if kind is datetime:
+            return self._describe_zone(value)
         if isinstance(value, Tagged):
             return value.tag
         if isinstance(value, self._own_formats):
@@ -112,12 +130,21 @@ class Tagger:
                 f"this {kind.__name__} would arrive as a built-in value that doesn't equal it. "
                 "Convert it to plain data yourself"
             )
+        if isinstance(value, datetime) and not hasattr(value, "__json__"):
+            return self._describe_zone(value)
         return self._describe_container(value)
+
+    def _describe_zone(self, value: datetime) -> Tag | None:
+        if not self._is_exact or isinstance(value, self._own_formats):
+            return None
+        return tag_with_zone(value)
 
     def _describe_typed(self, value: object, *, is_kept: bool) -> Tag | None:
         """Return a typed value's tag. With `is_kept`, its plain data equals it."""
         if self._is_exact and isinstance(value, Enum) and not is_kept:
             return tag_with_path(value)
+        if isinstance(value, datetime):
+            return self._describe_zone(value) or tag_of(value)
         return tag_of(value)
 
     def _describe_container(self, value: Any) -> Tag | None:
