@@ -26,13 +26,16 @@ from leveret.client import Retry, type_tags
 from leveret.client.core.consumer import consume_arguments
 from leveret.client.type_tags import TYPES_HEADER, ValueChanged, read_header
 from leveret.task_protocol import clock
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
 from leveret.tasks import App, chord, group
 from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.calls.outbox.rows import deserialize_call, serialize_call
 from leveret.tasks.calls.outbox.stored_messages import with_reply_to
+from leveret.tasks.calls.unique import key_headers
 from leveret.tasks.config import dialects
 from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.endpoint.unique_keys import KEY_HEADER, key_queue_name
 from leveret.tasks.exceptions import InvalidTaskError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol import message, serialization
@@ -245,6 +248,39 @@ def test_a_zone_that_the_receiver_lacks_is_an_error(app):
 
     with pytest.raises(InvalidTaskError, match="tzdata"):
         serialization.decode(None, sent.body, ACCEPT, header)
+
+
+def unique_key(task, *args):
+    return key_headers(task, task.name, (args, {}), {}, {})[KEY_HEADER]
+
+
+@pytest.mark.parametrize("unique", [True, "value", ["value"]], ids=repr)
+def test_values_that_arrive_different_have_different_unique_keys(app, unique):
+    task = app.task(name="echo", shared=False, unique=unique)(echo)
+    values = [
+        *({1: 2}, {"1": 2}, {None: 1}, {"null": 1}, (1, 2), [1, 2], {1, 2}, ["1", "2"]),
+        *(range(1, 3), Count.ONE, 1, timedelta(1), "P1D", {Count.ONE, 2}, {1, Status.PAID}),
+        *({"a.b": (1,), "a": {"b": [1]}}, {"a.b": [1], "a": {"b": (1,)}}),
+        *(REPEATED, datetime.fromisoformat(REPEATED.isoformat())),
+    ]
+    keys = [unique_key(task, value) for value in values]
+
+    assert len(values) == len(set(keys))
+    assert keys == [unique_key(task, arrived(app, value)) for value in values]
+    assert unique_key(task, (1, 2)) == unique_key(task, Point(1, 2))
+    assert unique_key(task, {1: (), 2: []}) == unique_key(task, {2: [], 1: ()})
+
+
+def test_the_unique_key_of_plain_data_is_only_its_json(app, monkeypatch):
+    """Calls that wait in the broker hold such keys."""
+    task = app.task(name="feed", shared=False, unique=True)(lambda hare, *rest: None)
+    keyed = app.task(name="keyed", shared=False, unique=lambda value: (value, 1))(echo)
+    key = key_queue_name(KEY_QUEUE_PREFIX, "feed", {"hare": {"a": [1]}, "rest": [2]})
+
+    assert key == unique_key(task, {"a": [1]}, 2)
+    assert key_queue_name(KEY_QUEUE_PREFIX, "keyed", [7, 1]) == unique_key(keyed, 7)
+    monkeypatch.setattr(dialects, "current", dialects.CELERY)
+    assert key == unique_key(task, {"a": (1,)}, 2)
 
 
 def test_yaml_keeps_tuples(app):

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from leveret.client import ClientError, ConnectionClosed, TimedOut
 from leveret.client.type_tags import fields_of
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
+from leveret.tasks.config import dialects
 from leveret.tasks.endpoint.unique_keys import (
     ANY_QUEUE,
     KEY_HEADER,
@@ -41,6 +42,7 @@ from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
 
+from .argument_forms import forms_in
 from .message_groups import GROUP_HEADER
 
 if TYPE_CHECKING:
@@ -236,6 +238,7 @@ def key_headers(
         ImproperlyConfigured: `unique`, `unique_for` or `unique_key` cannot be used.
     """
     value = options.get("unique_key")
+    forms: list[str] = []
     if value is None:
         if task is None or not task.unique:
             return {}
@@ -245,9 +248,11 @@ def key_headers(
         value = key_value(task.unique, task.run, *call)
         if value is None and callable(task.unique):
             return {}
+        if not (callable(task.unique) or dialects.current.sends_json_types):
+            forms = sorted(forms_in(name, value))
     if tenant := tenants.from_headers(headers):  # its order 7 is not another tenant's
         value = [tenant, value]
-    if types := sorted(_types_in(value)):
+    if types := sorted(_types_in(value)) + forms:
         value = [value, types]
     unique_for = options.get("unique_for") or (DEFAULT_TTL_S if task is None else task.unique_for)
     return {

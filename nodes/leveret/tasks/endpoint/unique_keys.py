@@ -246,6 +246,9 @@ def key_value(
         return key_option(*args, **kwargs)
     bound = signature_of(function).bind(*args, **kwargs)
     bound.apply_defaults()
+    for name, parameter in bound.signature.parameters.items():
+        if parameter.kind is parameter.VAR_POSITIONAL:  # the caller hasn't passed a tuple
+            bound.arguments[name] = list(bound.arguments[name])
     if key_option is True:
         return dict(bound.arguments)
     if isinstance(key_option, str):
