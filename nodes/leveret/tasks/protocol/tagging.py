@@ -16,7 +16,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from leveret.client.round_trips import tag_of
-from leveret.client.type_tags import PLAIN_TYPES, Tag, ValueChanged, container_tag
+from leveret.client.type_tags import PLAIN_TYPES, Tag, ValueChanged, container_tag, tag_with_parts
 from leveret.client.typed_values import is_typed_class, to_plain
 
 from .enum_paths import tag_with_path
@@ -26,6 +26,7 @@ from .time_zones import tag_with_zone, zone_name
 KEPT_TYPES: Final = PLAIN_TYPES | {bytes, date, time, UUID, Decimal}
 """The serializers restore these by themselves, except as keys. A datetime may lose its zone."""
 _TEXT: Final = frozenset({str})
+_INT: Final = frozenset({int})
 _LIST: Final = frozenset({list})
 _LIST_AND_TUPLE: Final = frozenset({list, tuple})
 _SHORT_LIST_MAX: Final = 32
@@ -96,6 +97,7 @@ class Tagger:
     def __init__(self, own_formats: tuple[type, ...], *, is_exact: bool) -> None:
         self._own_formats = own_formats
         self._is_exact = is_exact
+        self._row_tags: dict[tuple[object, ...], Tag | None] = {}
         self.has_seen_set = False
         """Whether the value has a set or a range, which Celery can't send."""
 
@@ -110,6 +112,8 @@ class Tagger:
             return None
         if kind is tuple and KEPT_TYPES.issuperset(map(type, value)):
             return _PLAIN_TUPLE if self._is_exact else None
+        if kind is dict and len(value) <= _SHORT_LIST_MAX and "task" not in value:
+            return self._describe_row(value)
         if kind is dict or kind is list or kind is tuple:
             return self._describe_container(value)
         if kind is datetime:
@@ -146,6 +150,19 @@ class Tagger:
         if isinstance(value, datetime):
             return self._describe_zone(value) or tag_of(value)
         return tag_of(value)
+
+    def _describe_row(self, row: dict[Any, Any]) -> Tag | None:
+        """Return a small dictionary's tag. The rows of a table mostly have the same one."""
+        has_text_keys = _TEXT.issuperset(map(type, row))
+        if not (has_text_keys or _INT.issuperset(map(type, row))):
+            return self._describe_container(row)
+        value_tags = tuple(map(self.describe, row.values()))
+        shape = has_text_keys, value_tags
+        if shape not in self._row_tags:
+            key_tag = None if has_text_keys else Tag("int")
+            tags = [tag for value_tag in value_tags for tag in (key_tag, value_tag)]
+            self._row_tags[shape] = self.if_needed(tag_with_parts("dict", tags))
+        return self._row_tags[shape]
 
     def _describe_container(self, value: Any) -> Tag | None:
         if isinstance(value, dict):
