@@ -90,7 +90,8 @@ def note_call_time(app: App, call: Signature, called_s: int | None = None) -> No
 
 def _next_number() -> int:
     global _last_number  # noqa: PLW0603 - the numbers rise even if the clock doesn't
-    _last_number = number = max(_last_number + 1, int(clock.now().timestamp() * 1_000_000))
+    # The number before each one stays free, for `Uncommitted.hide_earlier_results`.
+    _last_number = number = max(_last_number + 2, int(clock.now().timestamp() * 1_000_000))
     return number
 
 
