@@ -30,6 +30,7 @@ from leveret.tasks.app import URL_ENV_VARIABLES
 from leveret.tasks.app.base import CONFIG_MODULE_ENV_VARIABLE
 from leveret.tasks.app.loader import APP_ENV_VARIABLE, find_app
 from leveret.tasks.compat.celery_alias import install_if_requested
+from leveret.tasks.endpoint.publish_planner import UnsendableCall
 from leveret.tasks.exceptions import CeleryError, OperationalError
 from leveret.tasks.runtime.current import current_app, has_current
 from leveret.tasks.utils.nodenames import default_nodename
@@ -250,7 +251,7 @@ def _to_command_error(error: BaseException) -> CommandError | None:
     if isinstance(error, ImportError):  # a class named in a setting or option is missing
         return BadConfiguration(str(error))
     cause = error.__cause__ if isinstance(error, OperationalError) else error
-    if isinstance(cause, ChannelClosed | Misuse):
+    if isinstance(cause, ChannelClosed | Misuse) or isinstance(error, UnsendableCall):
         return OperationFailed(str(error))  # the broker is reachable, and gave a reason
     if isinstance(error, OperationalError | ClientError):
         return NodeUnreachable(

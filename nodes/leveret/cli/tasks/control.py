@@ -330,7 +330,7 @@ def _parse_json_option(text: str | None, expected_type: type[T], option: str) ->
     "-k", "--kwargs", "named", metavar="JSON", help="Keyword arguments, such as '{\"x\": 2}'."
 )
 @click.option("--countdown", type=float, metavar="S", help="Run the task after this many seconds.")
-@click.option("--eta", metavar="TIME", help="Run the task at this time, such as 2030-01-01T12:00.")
+@click.option("--eta", metavar="TIME", help="Run the task at this time, such as 2030-01-01T12:00Z.")
 @click.option(
     "--expires",
     metavar="S|TIME",
