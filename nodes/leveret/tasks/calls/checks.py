@@ -6,10 +6,13 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client.type_tags import is_builtin
-from leveret.tasks.canvas import chain, chord, group
+from leveret.tasks.canvas import chain, chord, group, leaf_tasks
+from leveret.tasks.config import dialects
 from leveret.tasks.execution.eager import round_trip_arguments
 from leveret.tasks.protocol.times import TIME_OPTIONS, check_time_options
 from leveret.tasks.signature import Signature, as_list
+
+from .options import validate_options
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -21,7 +24,8 @@ def check_call(app: App, call: Signature) -> None:
     """Raise now what a later call would fail with.
 
     Raises:
-        ValueError: a time has no zone, or a typed value wouldn't arrive as it is.
+        TypeError, ValueError: an option is invalid, two tasks have the same ID, or a typed value
+            wouldn't arrive as it is.
     """
     if call.subtask_type is None and _CHECKED_OPTIONS.isdisjoint(call.options):
         return
@@ -29,6 +33,10 @@ def check_call(app: App, call: Signature) -> None:
         check_time_options(one["options"])
         if gets_result and not is_builtin([one["args"], one["kwargs"]]):
             _check_arguments(app, one)
+        if one is not call:
+            _check_options(app, one)
+    if call.subtask_type is not None and not dialects.current.reuses_generated_ids:
+        _check_ids_differ(app, call)
 
 
 def _calls_in(call: Any, *, gets_result: bool) -> Iterator[tuple[Mapping[str, Any], bool]]:
@@ -45,6 +53,27 @@ def _calls_in(call: Any, *, gets_result: bool) -> Iterator[tuple[Mapping[str, An
     for name in call["options"].keys() & {"link", "link_error"}:
         for callback in as_list(call["options"][name]):
             yield from _calls_in(callback, gets_result=name == "link")
+
+
+def _check_options(app: App, call: Mapping[str, Any]) -> None:
+    options = call["options"]
+    task = app.tasks.find(call["task"])
+    if app.has_own_send_task or (task is not None and task.calls_itself):
+        options = {"task_id": options.get("task_id")}  # the program's method may convert the others
+    validate_options(options)
+
+
+def _check_ids_differ(app: App, call: Signature) -> None:
+    seen = set()
+    for task in leaf_tasks(call):
+        if not task.id or task.options.get("ignore_result") or task.task in app.workflows:
+            continue
+        if task.id in seen:
+            raise ValueError(
+                f"two tasks of this call have the ID {task.id}, so both would get the same result. "
+                "Give each its own ID"
+            )
+        seen.add(task.id)
 
 
 def _check_arguments(app: App, call: Mapping[str, Any]) -> None:
