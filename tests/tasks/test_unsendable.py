@@ -8,8 +8,12 @@ import trio
 from sqlalchemy import MetaData, create_engine, text
 from sqlalchemy.orm import Session
 
+from leveret.cli.exits import OperationFailed
+from leveret.cli.tasks.app import _to_command_error
 from leveret.client import MessageTooLarge, connect
 from leveret.tasks import Exchange, Queue, chord, group
+from leveret.tasks.config import dialects
+from leveret.tasks.endpoint.publish_planner import UnsendableCall
 from leveret.tasks.exceptions import MaxRetriesExceededError, OperationalError
 from leveret.tasks.routing import Broadcast
 from leveret.tasks.sqlalchemy import Outbox
@@ -140,6 +144,58 @@ async def test_a_periodic_task_holds_up_no_other(app, leveret_worker, echo, runs
     assert "periodic task lost has failed, because it can't be sent" in caplog.text
 
 
+def test_an_outbox_refuses_large_headers_before_the_commit(app, echo):
+    options, reason = FAULTS["large header"]
+
+    with pytest.raises(ValueError, match=reason):
+        Outbox(app, MetaData()).call(Session(), echo.s(), **options)
+
+
+@pytest.mark.parametrize(
+    "options", [{"task_id": "i" * 300}, {"queue": "q" * 300}, {"priority": 999}, {"headers": 1}]
+)
+async def test_an_invalid_option_of_a_later_task_is_refused(
+    app, leveret_worker, echo, runs, options
+):
+    later = echo.s().set(**options)
+    calls = [echo.s() | later | echo.s(), chord([echo.s()], later)]
+    calls += [echo.s().set(link=later), echo.s().set(link_error=later)]
+    async with leveret_worker(app):
+        for call in calls:
+            with pytest.raises((TypeError, ValueError), match=next(iter(options))):
+                await call.send()
+        await (await echo.send(1))
+
+    assert [(1,)] == runs
+
+
+async def test_two_tasks_with_one_id_are_refused(app, leveret_worker, echo, runs):
+    one, other = (echo.s(value).set(task_id="same") for value in (1, 2))
+    async with leveret_worker(app):
+        for call in group(one, other), one | other, chord([one], other):
+            with pytest.raises(ValueError, match="have the ID same"):
+                await call.send()
+        await (await echo.send(3))
+
+    assert [(3,)] == runs
+
+
+async def test_a_signature_may_be_repeated_and_linked_twice(app, leveret_worker, echo):
+    callback = echo.si("linked")
+    linked = callback.freeze()
+    member = echo.s(1).set(link=[callback, callback])
+    async with leveret_worker(app):
+        assert 2 == len(await (await group([member] * 2).send()))
+        assert ["linked"] == list(await linked)
+
+
+async def test_celery_mode_allows_one_id_twice(app, leveret_worker, echo, monkeypatch):
+    monkeypatch.setattr(dialects, "current", dialects.CELERY)
+    member = echo.s(1).set(task_id="same")
+    async with leveret_worker(app):
+        assert 2 == len(await (await group(member, member).send()))
+
+
 async def test_an_outbox_keeps_the_call_until_it_has_a_route(
     app, leveret_worker, echo, runs, tmp_path
 ):
@@ -154,13 +210,16 @@ async def test_an_outbox_keeps_the_call_until_it_has_a_route(
         with engine.connect() as database:
             errors = database.scalars(text(f"SELECT error FROM {outbox.table.name}")).all()
         assert any("matches no queue" in (error or "") for error in errors)
+        with pytest.raises(OperationalError, match="matches no queue"):
+            await late
 
         async with connection.channel() as channel:
             await channel.bind_queue("celery", "amq.topic", "nobody")
         with Session(engine) as session, session.begin():
             session.execute(text(f"UPDATE {outbox.table.name} SET error = NULL"))
-            outbox.call(session, echo.s("last"))
-        await late
+            last = outbox.call(session, echo.s("last"))
+        await last
+        assert ["late"] == list(await late)
     outbox.close()
     engine.dispose()
 
@@ -195,3 +254,10 @@ async def test_a_call_with_barely_fitting_headers_ends(
         await trio.sleep(120)
 
     assert "connection to" not in caplog.text
+
+
+def test_a_command_does_not_blame_the_connection_for_a_route():
+    failure = _to_command_error(UnsendableCall("the routing key matches no queue"))
+
+    assert isinstance(failure, OperationFailed)
+    assert "the routing key matches no queue" == str(failure)

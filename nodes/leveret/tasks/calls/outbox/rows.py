@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from leveret.amqp.editing import HEADER_BYTES_MAX
 from leveret.amqp.state_machine import MESSAGE_SIZE_MAX
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
@@ -192,12 +193,9 @@ def serialize_call(
             raise
         row = OutboxRow(app)  # the serializer or a router may need the task's method
         batch, key = _build(app, call, row)
-    size = max((len(outgoing.body) for outgoing in batch.messages), default=0)
-    if not row.skipped and size > MESSAGE_SIZE_MAX:
-        raise ValueError(
-            f"this call takes {size} bytes, but a broker accepts at most {MESSAGE_SIZE_MAX}. Pass "
-            "smaller arguments"
-        )
+    if not row.skipped:
+        for outgoing in batch.messages:
+            _check_size(outgoing)
     if app.conf.task_hide_arguments and not row.skipped:
         readable = {CALL_ID_KEY: call.id}
     else:
@@ -218,6 +216,19 @@ def serialize_call(
         draft = own_drafts[stored[ID_KEY]] = Draft(deepcopy(call))
     _keep_context(stored[ID_KEY], batch)
     return result, json.dumps(stored), Uncommitted(draft, batch.own_ids or {})
+
+
+def _check_size(outgoing: OutgoingMessage) -> None:
+    if (size := len(outgoing.body)) > MESSAGE_SIZE_MAX:
+        raise ValueError(
+            f"this call takes {size} bytes, but a broker accepts at most {MESSAGE_SIZE_MAX}. Pass "
+            "smaller arguments"
+        )
+    if (header_size := len(outgoing.properties.encode(size))) > HEADER_BYTES_MAX:
+        raise ValueError(
+            f"this call's headers take {header_size} bytes, but a frame holds at most "
+            f"{HEADER_BYTES_MAX}. Pass large values as arguments"
+        )
 
 
 def _build(

@@ -20,8 +20,10 @@ from leveret.tasks.calls.own_ids import numbers_in
 from leveret.tasks.calls.unique import send_unique
 from leveret.tasks.endpoint.batch import (
     CHUNK_MESSAGES_MAX,
+    OutgoingBatch,
     OutgoingMessage,
     ReservedNumbers,
+    is_call,
     refresh_delays,
 )
 from leveret.tasks.endpoint.publish_planner import UnsendableCall
@@ -249,6 +251,21 @@ def _may_pass(row: Row) -> bool:
     return False
 
 
+@contextmanager
+def _failing_if_unsendable(app: App, batch: OutgoingBatch) -> Generator[None]:
+    """Store a permanent error as the call's result, because its caller has already returned."""
+    try:
+        yield
+    except UnsendableCall as error:
+        outgoing = batch.unsendable
+        if app.has_results and outgoing and is_call(outgoing) and outgoing.properties.reply_to:
+            id_ = str((outgoing.properties.headers or {})["id"])
+            failure = exception_to_dict(OperationalError(str(error)))
+            with suppress(OperationalError):  # the row must get its error in any case
+                app._results.store(id_, failure, states.FAILURE)
+        raise
+
+
 def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     batch, key = decode_batch(stored[MESSAGES_KEY])
     batch.is_announced = True
@@ -263,10 +280,13 @@ def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     if key is None:
         if batch.numbers is None and ID_KEY in stored:
             batch.numbers = own_numbers(stored[ID_KEY])
-        app._sender.publish(batch)
+        with _failing_if_unsendable(app, batch):
+            app._sender.publish(batch)
         return messages
+    result = app.AsyncResult(key.task_id)
     try:
-        send_unique(app, batch, replace(key, raise_on_duplicate=True), app.AsyncResult(key.task_id))
+        with _failing_if_unsendable(app, batch):
+            send_unique(app, batch, replace(key, raise_on_duplicate=True), result)
     except DuplicateTaskError as error:
         if app.has_results:  # the caller already holds a result for this ID
             app._results.store(key.task_id, exception_to_dict(error), states.REVOKED)
