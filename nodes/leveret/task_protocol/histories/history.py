@@ -61,6 +61,8 @@ class History:
         """The reports of steps whose arguments differed in a replay, by step ID."""
         self.accepted_position = 0
         """The position up to which an operator has accepted changed arguments."""
+        self.accepted_sends: set[str] = set()
+        """The keys of the direct sends whose arguments may have changed."""
         self.direct_sends: dict[str, Record] = {}
         """The calls that the code has sent outside a step, by key."""
         self.set_aside: dict[str, Record] = {}
@@ -306,6 +308,7 @@ class History:
                 self.warnings[record.place] = record
             case records.ACCEPT_ARGUMENTS:
                 self.accepted_position = self._event_count
+                self.accepted_sends = set(self.direct_sends)
             case records.DIRECT_SEND if record.key not in self.direct_sends:
                 self.direct_sends[record.key] = record
             case records.SET_ASIDE:
@@ -361,6 +364,7 @@ class History:
         }
         self._event_count = 0
         self.accepted_position = 0
+        self.accepted_sends = set()
         self.direct_sends = {}
         self.set_aside = {}
         self.has_old_records = not record.format

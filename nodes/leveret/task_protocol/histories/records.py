@@ -135,7 +135,7 @@ RECORD_FORMAT: Final = 4
 _STRING_HEADERS: Final = (
     *("run", "place", "name", "step", "epoch", "traceparent", "tenant"),
     *("qualname", "arguments", "key", "child", "reason", "ordered_group", "versions", "types"),
-    *("non_defaults", "borrowed_keys"),
+    *("values", "non_defaults", "borrowed_keys"),
 )
 _INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format")
 _HEADER_TYPES: Final = dict.fromkeys(_STRING_HEADERS, str) | dict.fromkeys(_INTEGER_HEADERS, int)
@@ -162,7 +162,9 @@ class Record:
     qualname: str = ""
     """The qualified name of a step's function."""
     arguments: str = ""
-    """A digest of a step's arguments."""
+    """A digest of the outline of a step's arguments, or of what a direct send has sent."""
+    values: str = ""
+    """A digest of a step's whole arguments, if they are more than their outline."""
     non_defaults: str = ""
     """The same without the fields that have their defaults, if there are any."""
     key: str = ""

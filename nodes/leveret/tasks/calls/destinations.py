@@ -53,8 +53,12 @@ class Destination:
         app._sender.publish(plan.batch)
         return plan.result
 
-    def call_once(self, app: App, call: Signature, send: Callable[[], T]) -> T:
-        """Call `send`, which plans and sends a call, unless that has happened before."""
+    def call_once(self, app: App, call: Signature, send: Callable[[], T], *arguments: object) -> T:
+        """Call `send`, which plans and sends a call, unless that has happened before.
+
+        arguments: those that `send` adds to the signature's own.
+        """
+        del arguments
         return send()
 
     def withheld(self, app: App) -> OutgoingBatch | None:

@@ -50,7 +50,8 @@ class Sender:
         app = self._app
         destination = current_destination.get()
         if destination.is_replay:
-            return destination.call_once(app, call, partial(self.call, call, args, kwargs, options))
+            send = partial(self.call, call, args, kwargs, options)
+            return destination.call_once(app, call, send, args or (), kwargs or {})
         if not options.keys().isdisjoint(CONNECTION_OPTIONS) and self._may_leave(call, options):
             return self._call_elsewhere(call, args, kwargs, options)
         plan = run_to_end(plan_call(app, call, args, kwargs, options, destination))
@@ -85,7 +86,7 @@ class Sender:
     ) -> Any:
         """Send a chord's header while it is generated, and return the chord's result object."""
         send = partial(send_lazy_chord, self._app, header, body, args or (), kwargs, options)
-        return current_destination.get().call_once(self._app, body, send)
+        return current_destination.get().call_once(self._app, body, send, args or (), kwargs or {})
 
     def freeze(self, call: Signature) -> Any:
         """Assign IDs to a signature's tasks without sending it, and return its result object."""

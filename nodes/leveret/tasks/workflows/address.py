@@ -37,6 +37,7 @@ class RunAddress:
         self, app: App, workflow: str, run_id: str, tenant: str, *, is_generated: bool = False
     ) -> None:
         self.tenant = tenant
+        self.is_generated = is_generated
         self._app = app
         self._unscoped = records.checked_history_queue_name(workflow, run_id)
         self._is_located = is_generated or not tenant

@@ -19,9 +19,11 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from leveret.tasks.runtime.validation import convert_arguments
+from leveret.tasks.signature import Signature
 from leveret.tasks.support.introspection import signature_of
 
 from .fields import field_defaults, field_names
+from .value_types import content_reader
 
 _ATOMS: Final = frozenset({str, int, float, bool, type(None)})
 _PRINTABLE_TYPES: Final = (
@@ -139,6 +141,15 @@ def digest(arguments: str) -> str:
     return blake2b(arguments.encode(), digest_size=8).hexdigest()
 
 
+class Digests(NamedTuple):
+    """The digests of the texts in `ArgumentsText`."""
+
+    whole: str = ""
+    without_defaults: str = ""
+    outline: str = ""
+    outline_without_defaults: str = ""
+
+
 class ArgumentsText(NamedTuple):
     """The data in a call's arguments as JSON, or "" if it can't be read."""
 
@@ -147,11 +158,16 @@ class ArgumentsText(NamedTuple):
     """The same without the fields that have their defaults, so that a class can get a new one.
 
     It also lacks a lambda's variables from outside the workflow, which steps may change."""
+    outline: str
+    """Like `whole`, without the contents of `value_types` and without a model's extra fields.
 
-    def digests(self) -> tuple[str, str]:
-        """Return a digest of each text. The second is empty if the texts are equal."""
-        is_equal = self.whole == self.without_defaults
-        return digest(self.whole), "" if is_equal else digest(self.without_defaults)
+    The readers and writers of every record format agree on it."""
+    outline_without_defaults: str
+
+    def digests(self) -> Digests:
+        """Return a digest of each text."""
+        digests = {text: digest(text) for text in set(self)}
+        return Digests(*(digests[text] for text in self))
 
 
 def arguments_text(call: partial[Any], workflow: object = None) -> ArgumentsText:
@@ -164,15 +180,23 @@ def arguments_text(call: partial[Any], workflow: object = None) -> ArgumentsText
         outer_ids = _reachable_cell_ids(workflow)
         own_arguments = [*arguments, *_contents(one for one in cells if id(one) not in outer_ids)]
         arguments += _contents(cells)
-    reader = _DataReader(omits_defaults=False)
-    try:
-        whole = json.dumps(reader.read(arguments))
+
+    def read(reader: _DataReader) -> tuple[str, str]:
+        whole = reader.text(arguments)
         if not reader.has_seen_fields and len(own_arguments) == len(arguments):
-            return ArgumentsText(whole, whole)
-        own = _DataReader(omits_defaults=True).read(own_arguments)
-        return ArgumentsText(whole, json.dumps(own))
-    except Exception:  # noqa: BLE001 - a cycle, or a property of the user's class that raises
-        return ArgumentsText("", "")
+            return whole, whole
+        reader.omits_defaults = True
+        return whole, reader.text(own_arguments)
+
+    reader = _DataReader()
+    texts = read(reader)
+    outlines = read(_DataReader(is_outline=True)) if reader.has_seen_values else texts
+    return ArgumentsText(*(texts if all(texts) else outlines), *outlines)
+
+
+def send_digest(arguments: object) -> str:
+    """Return a digest of the data that a workflow sends outside a step."""
+    return digest(_SendReader().text(arguments))
 
 
 def respellings(call: partial[Any], function: Callable[..., object]) -> Iterator[partial[Any]]:
@@ -211,9 +235,18 @@ def _reachable_cell_ids(function: object) -> set[int]:
 class _DataReader:
     """Turns values into JSON data. Of an object that isn't data, only its class counts."""
 
-    def __init__(self, *, omits_defaults: bool) -> None:
+    def __init__(self, *, is_outline: bool = False) -> None:
         self.has_seen_fields = False
-        self._omits_defaults = omits_defaults
+        self.has_seen_values = False
+        """Whether it has read something that an outline lacks."""
+        self.omits_defaults = False
+        self._is_outline = is_outline
+
+    def text(self, value: object) -> str:
+        try:
+            return json.dumps(self.read(value))
+        except Exception:  # noqa: BLE001 - a cycle, or a property of the user's class that raises
+            return ""
 
     def read(self, value: Any) -> object:
         if type(value) in _ATOMS:
@@ -228,6 +261,10 @@ class _DataReader:
             return str(value)
         if isinstance(value, dict):
             return dict(sorted((str(self.read(key)), self.read(one)) for key, one in value.items()))
+        kind: Any = type(value)
+        if not self._is_outline and (read_content := content_reader(kind)) is not None:
+            self.has_seen_values = True
+            return self.read(read_content(value))
         return self._read_fields(value) or type(value).__name__
 
     def _read_fields(self, value: Any) -> dict[str, object]:
@@ -235,8 +272,22 @@ class _DataReader:
         names = sorted(field_names(kind))
         self.has_seen_fields |= bool(names)
         fields = {name: self.read(getattr(value, name, None)) for name in names}
-        if self._omits_defaults:
+        if self.omits_defaults:
             for name, default in field_defaults(kind).items():
                 if fields[name] == self.read(default):
                     del fields[name]
+        may_have_extras = not self._is_outline and hasattr(kind, "model_extra")
+        if may_have_extras and (extras := value.model_extra):
+            self.has_seen_values = True
+            fields |= {name: self.read(one) for name, one in extras.items()}
+            return dict(sorted(fields.items()))
         return fields
+
+
+class _SendReader(_DataReader):
+    """Leaves out the options of signatures, because they may hold generated IDs."""
+
+    def read(self, value: Any) -> object:
+        if isinstance(value, Signature):
+            value = value.task, value.args, value.kwargs
+        return super().read(value)

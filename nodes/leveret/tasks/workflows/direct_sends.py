@@ -28,16 +28,22 @@ T = TypeVar("T")
 
 
 class DirectSends(Destination):
-    """The destination of calls while a workflow's own code runs, but not in its steps."""
+    """The destination of calls while a workflow's own code runs, but not in its steps.
+
+    on_change: gets the name and the record of a call that a replay makes with other arguments.
+    """
 
     is_replay = True
 
-    def __init__(self, history: History, scheduler: BranchScheduler) -> None:
+    def __init__(
+        self, history: History, scheduler: BranchScheduler, on_change: Callable[[str, Record], None]
+    ) -> None:
         self.may_send = False
         """Whether a worker continues the run, as opposed to checking, querying or unloading it."""
         self.unstored: list[Record] = []
         self._history = history
         self._scheduler = scheduler
+        self._on_change = on_change
         self._counts: dict[str, int] = {}
 
     @property
@@ -45,7 +51,9 @@ class DirectSends(Destination):
         """The tenant of the run. The worker's own thread has none."""
         return self._history.tenant
 
-    def call_once(self, app: App, call: Signature, send: Callable[[], Any]) -> Any:
+    def call_once(
+        self, app: App, call: Signature, send: Callable[[], Any], *arguments: object
+    ) -> Any:
         """Send a call unless the history has it. A replay gets a result with the same IDs."""
 
         def dump(result: AnyResult | None) -> object:
@@ -56,30 +64,40 @@ class DirectSends(Destination):
                 app._sender.freeze(deepcopy(call)) if ids is None else result_from_tuple(ids, app)
             )
 
-        return self.send_once(call.task, send, dump, load)
+        return self.send_once(call.task, (call, arguments), send, dump, load)
 
     def send_once(
         self,
         name: str,
+        arguments: object,
         send: Callable[[], T],
         dump: Callable[[T], object],
         load: Callable[[Any], T],
     ) -> T:
         """Call `send` unless the history has this call.
 
+        arguments: the data that must be the same in a replay.
         dump: turns the result into JSON data for the history.
         load: rebuilds the result from that data, or from None if nothing may be sent.
         """
         diagnostics.warn_about_send()
         key = self._next_key(name)
+        digest = calls.send_digest(arguments)
         if (record := self._history.direct_sends.get(key)) is not None:
+            if record.arguments != digest and self._must_match(record):
+                self._on_change(name, record)
             return load(json.loads(record.body))
         if not self.may_send:
             return load(None)
         result = BROKER.run(send)
         body = json.dumps(dump(result), default=str).encode()
-        self.unstored.append(Record(records.DIRECT_SEND, key=key, body=body))
+        self.unstored.append(Record(records.DIRECT_SEND, key=key, arguments=digest, body=body))
         return result
+
+    def _must_match(self, record: Record) -> bool:
+        # A retry may renew a `flow.key` in the arguments, and a query runs outside any branch.
+        is_in_branch = self._scheduler.current_branch is not None
+        return is_in_branch and bool(record.arguments) and record.epoch == self._history.epoch
 
     def _next_key(self, name: str) -> str:
         """Identify a call. After a retried step, it has a new position, and so is sent again."""

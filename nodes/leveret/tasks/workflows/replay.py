@@ -27,6 +27,7 @@ from leveret.tasks.exceptions import (
 from leveret.tasks.protocol import serialization
 
 from . import calls
+from .address import unscoped_id
 from .diagnostics import running_code
 from .direct_sends import DirectSends
 from .errors import Mismatch, is_outdated
@@ -52,7 +53,7 @@ class Replay:
     ) -> None:
         self.history = history
         self.scheduler = BranchScheduler(self._follows_rule)
-        self.direct_sends = DirectSends(history, self.scheduler)
+        self.direct_sends = DirectSends(history, self.scheduler, self._report_changed_send)
         self.now_ms = 0
         """The time of the latest record."""
         self.query_handlers: dict[str, Callable[..., object]] = {}
@@ -331,23 +332,48 @@ class Replay:
     def _compare_arguments(self, step: Step, record: Record) -> None:
         if record is not self.history.steps.get(step.step_id):
             return
-        if not record.arguments or _has_same_arguments(step, record):
+        is_same = not record.arguments or _has_same_arguments(step, record)
+        if is_same and self._has_same_child(step, record):
             return
+        self._report_change(
+            record,
+            f"step {step.step_id} ({step.name})",
+            f" ({self.scheduler.awaiting_line(step)})",
+            is_accepted=record.position <= self.history.accepted_position,
+        )
+
+    def _has_same_child(self, step: Step, record: Record) -> bool:
+        if not histories.checks_arguments(self.history, record):
+            return True
+        unscoped = unscoped_id(self.history.tenant, record.child)
+        return step.options.run_id in {record.child, unscoped}
+
+    def _report_changed_send(self, name: str, record: Record) -> None:
+        if not histories.checks_arguments(self.history, record):
+            return
+        is_accepted = record.key in self.history.accepted_sends
+        try:
+            self._report_change(record, f"the call of {name}", "", is_accepted=is_accepted)
+        except Mismatch as error:  # the workflow's code must not catch it
+            self.scheduler.pause_error = self.scheduler.pause_error or error
+            self.direct_sends.may_send = False
+
+    def _report_change(self, record: Record, subject: str, line: str, *, is_accepted: bool) -> None:
+        """Raise `Mismatch` for other arguments than the recorded ones, or only warn."""
         text = (
-            f"step {step.step_id} ({step.name}) was recorded with other arguments than the code "
-            f"passes now ({self.scheduler.awaiting_line(step)}). Either the code has changed, or "
-            "it isn't deterministic: it may loop over a set, or read the clock or a random ID, "
-            "also in a field's default"
+            f"{subject} was recorded with other arguments than the code passes now{line}. Either "
+            "the code has changed, or it isn't deterministic: it may loop over a set, or read the "
+            "clock or a random ID, also in a field's default"
         )
         is_strict = self._is_strict
         if is_strict is None:
             is_strict = histories.checks_arguments(self.history, record)
-        if is_strict and record.position > self.history.accepted_position:
+        if is_strict and not is_accepted:
             raise Mismatch(
                 f"{text}. Correct the code. If the recorded results are still right, use "
                 "resume_run with --accept-changed-arguments"
             )
-        self.warn(step.step_id, text)
+        self.warn(record.place or record.key, text)
 
     def warn(self, step_id: str, text: str) -> None:
         """Report something about a step that doesn't stop the run."""
@@ -366,12 +392,12 @@ def _has_same_arguments(step: Step, record: Record) -> bool:
     return any(_matches(calls.arguments_text(call).digests(), record) for call in others)
 
 
-def _matches(digests: tuple[str, str], record: Record) -> bool:
+def _matches(digests: calls.Digests, record: Record) -> bool:
     """Return whether a record has these arguments, except for fields that have their defaults."""
-    whole, non_defaults = digests
-    if record.arguments == whole:
-        return True
-    return (record.non_defaults or record.arguments) == (non_defaults or whole)
+    if histories.has_only_outline(record):
+        return record.arguments in {digests.outline, digests.outline_without_defaults}
+    whole = record.values or record.arguments
+    return whole == digests.whole or (record.non_defaults or whole) == digests.without_defaults
 
 
 def _used_position(written: Record) -> int:

@@ -22,6 +22,7 @@ from leveret.task_protocol.histories.records import Record
 from leveret.tasks.support.public_data import printable
 
 from . import diagnostics
+from .calls import Digests
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, as_exception, uncaught
 from .options import StepOptions
 from .unread_signals import UnreadSignals
@@ -67,8 +68,7 @@ class Step:
     """The qualified name of the step's function, which a replay compares too."""
     former_name: str = ""
     """The name of a signature, or of a task in a `partial`, in a record without a `format`."""
-    arguments: tuple[str, str] = ("", "")
-    """The digests for a record's `arguments` and `non_defaults`."""
+    arguments: Digests = field(default=Digests())
     function: Callable[..., object] | None = None
     """The function whose parameters the arguments are for."""
     key_name: str = ""

@@ -616,7 +616,10 @@ class StepExecutor:
         )
         if step.step_id not in self._history.steps:  # only a step's first record needs these
             record.qualname = step.qualname
-            record.arguments, record.non_defaults = step.arguments
+            whole, without_defaults, outline, _ = step.arguments
+            record.arguments = outline
+            record.values = "" if whole == outline else whole
+            record.non_defaults = "" if without_defaults == whole else without_defaults
             record.key = "" if step.key_name == step.step_id else step.key_name
             record.child = step.options.run_id
             record.borrowed_keys = step.borrowed_keys

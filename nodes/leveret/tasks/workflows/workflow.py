@@ -180,7 +180,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
     def _start(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
         replay = current_destination.get()
         if isinstance(replay, DirectSends):
-            return self._start_once(replay, run, partial(self._start, run, args, kwargs))
+            return self._start_once(replay, self._start, run, args, kwargs)
         self.app._sender.send(self._prepare_start(run, args, kwargs))
         return run
 
@@ -222,7 +222,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
     def _start_on_commit(self, run: Run[T], args: Any, kwargs: dict[str, Any]) -> Run[T]:
         replay = current_destination.get()
         if isinstance(replay, DirectSends):
-            return self._start_once(replay, run, partial(self._start_on_commit, run, args, kwargs))
+            return self._start_once(replay, self._start_on_commit, run, args, kwargs)
         start_id = new_id()
         parameters = getfullargspec(unwrap(self.function))
         takes_using = parameters.varkw or "using" in (*parameters.args, *parameters.kwonlyargs)
@@ -351,9 +351,16 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             tenant=tenant,
         )
 
-    def _start_once(self, replay: DirectSends, run: Run[T], start: Callable[[], Run[T]]) -> Run[T]:
+    def _start_once(
+        self, replay: DirectSends, start: Callable[..., Run[T]], run: Run[T], args: Any, kwargs: Any
+    ) -> Run[T]:
+        chosen_id = None if run._address.is_generated else run.id
         return replay.send_once(
-            self.name, start, lambda run: run.id, lambda first_id: self.run(first_id or run.id)
+            self.name,
+            (chosen_id, args, kwargs),
+            partial(start, run, args, kwargs),
+            lambda run: run.id,
+            lambda first_id: self.run(first_id or run.id),
         )
 
     def _prepare_start(self, run: Run[T], args: Any, kwargs: Any) -> OutgoingBatch:
@@ -503,11 +510,11 @@ class Run(Generic[T]):
         Raises:
             RunEnded: the run has already ended.
         """
-        self._send(self._make_record(records.SIGNAL, name, payload))
+        self._send(self._make_record(records.SIGNAL, name, payload), payload=payload)
 
     async def signal_async(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
         """Send a signal to the run from trio or asyncio code."""
-        await self._send_async(self._make_record(records.SIGNAL, name, payload))
+        await self._send_async(self._make_record(records.SIGNAL, name, payload), payload)
 
     def update(
         self,
@@ -610,11 +617,14 @@ class Run(Generic[T]):
     def _batch_for_record(self, record: Record) -> OutgoingBatch:
         return OutgoingBatch([messages.history_and_wakeup_message(record, self._history_queue)])
 
-    def _send(self, record: Record, deadline: Deadline = NO_DEADLINE) -> None:
+    def _send(
+        self, record: Record, deadline: Deadline = NO_DEADLINE, payload: object = None
+    ) -> None:
         replay = current_destination.get()
         if isinstance(replay, DirectSends) and record.kind in {records.SIGNAL, records.CANCEL}:
             name = f"{record.kind} {self._workflow.name} {record.name}"
-            replay.send_once(name, partial(self._send, record), lambda _: None, lambda _: None)
+            send = partial(self._send, record)
+            replay.send_once(name, (self.id, payload), send, lambda _: None, lambda _: None)
             return
         self._look_up(partial(self._check_receiver, record), deadline)
         deadline.check_caller()
@@ -627,9 +637,9 @@ class Run(Generic[T]):
                     partial(revoke_steps, self._history_queue)
                 )
 
-    async def _send_async(self, record: Record) -> None:
+    async def _send_async(self, record: Record, payload: object = None) -> None:
         if current_destination.get().is_replay:  # a workflow's code can't await the broker
-            self._send(record)
+            self._send(record, payload=payload)
             return
         await self._look_up_async(partial(self._check_receiver, record))
         await self._app._sender.publish_async(self._batch_for_record(record))

@@ -43,6 +43,11 @@ def checks_arguments(history: History, *written: Record) -> bool:
     return all(record.format >= ARGUMENT_CHECKS_FORMAT for record in (history.start, *written))
 
 
+def has_only_outline(written: Record) -> bool:
+    """Return whether the writer of a step's record has digested only its arguments' outline."""
+    return written.format < ARGUMENT_CHECKS_FORMAT
+
+
 def child_format(parent: History) -> int | None:
     """Return the format for a child's start, if it must have its parent's rule for arguments."""
     return None if checks_arguments(parent) else ARGUMENT_CHECKS_FORMAT - 1
