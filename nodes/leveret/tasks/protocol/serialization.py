@@ -35,7 +35,7 @@ from . import tagged
 from .shared_tags import compact_tag
 from .tagging import Tagger, needs_no_tags
 
-_EXACT_MARK: Final = " "
+EXACT_MARK: Final = " "
 """Ends a header whose tags are exact. A reader that doesn't know this mark skips it."""
 
 
@@ -362,7 +362,7 @@ def type_headers(value: object, encoded: EncodedBody) -> dict[str, str]:
         header = write_header(tag, encoded.body)
     except ValueError:
         header = write_header(compact_tag(value, tagger) or tag, encoded.body)
-    return {TYPES_HEADER: header + (_EXACT_MARK if is_exact else "")}
+    return {TYPES_HEADER: header + (EXACT_MARK if is_exact else "")}
 
 
 def content_types(names: Iterable[str]) -> frozenset[str]:
@@ -400,7 +400,7 @@ def decode(
         data = serializer.decode(body)
         if not (types and isinstance(types, str)):
             return data
-        apply_tag = tagged.rebuild if types.endswith(_EXACT_MARK) else tagged.attach
+        apply_tag = tagged.rebuild if types.endswith(EXACT_MARK) else tagged.attach
         return apply_tag(data, read_header(types, body))
     except ImproperlyConfigured:
         raise

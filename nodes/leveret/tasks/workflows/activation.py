@@ -734,7 +734,7 @@ class WorkflowActivation:
         else:
             try:
                 handler = handlers[query.name]
-                args, _ = convert_arguments(handler, self._replay.decode_body(query), {})
+                args, _ = convert_arguments(handler, self._replay.decode_for_code(query), {})
                 value = handler(*args)
             except Exception as error:  # noqa: BLE001 - raised by the user's query function
                 value = error

@@ -33,6 +33,7 @@ from .direct_sends import DirectSends
 from .errors import Mismatch, is_outdated
 from .scheduler import RULES, BranchScheduler, Step
 from .stored import histories
+from .stored.plain_values import ValueForm
 
 RETIRED_VERSION: Final = "retired"
 """The flag of a version record that may be ignored once the code no longer calls `flow.version`."""
@@ -80,6 +81,7 @@ class Replay:
         self._accept = serialization.content_types(
             [*conf.accept_content, *(conf.result_accept_content or ())]
         )
+        self._value_form = ValueForm(history, self._store_version)
         self._applied_count = 0
         self._unread_versions: set[str] = set()
         self._last_used_position = -1
@@ -95,6 +97,11 @@ class Replay:
         """
         return serialization.decode(record.content_type, record.body, self._accept, record.types)
 
+    def decode_for_code(self, record: Record) -> Any:
+        """Like `decode_body`, in the form in which this run's code gets all its values."""
+        types = self._value_form.types_of(record)
+        return serialization.decode(record.content_type, record.body, self._accept, types)
+
     def start_workflow(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         """Call a function with this replay and the run's arguments, once the history is read."""
         self._function = function
@@ -109,7 +116,7 @@ class Replay:
         self._last_step_position = max(
             (_used_position(event) for event in events if event.epoch and event.place), default=-1
         )
-        args, kwargs = self.decode_body(start_record)
+        args, kwargs = self.decode_for_code(start_record)
         self._run_code(self.scheduler.start_root, function(self, *args, **kwargs))
 
     def catch_up(self, count: int) -> bool:
@@ -259,7 +266,7 @@ class Replay:
         if report is not None and report.reason == records.DISCARDED:
             return
         try:
-            payload = self.decode_body(signal)
+            payload = self.decode_for_code(signal)
         except (ContentDisallowed, InvalidTaskError) as error:
             if not self.may_set_aside:
                 raise  # an earlier worker could read it
@@ -305,7 +312,7 @@ class Replay:
         if kind in {records.STEP_DONE, records.STEP_FAILED}:
             value: Any = None
             if record.body:
-                value = decoded_result(TaskMeta.from_wire(self.decode_body(record)))
+                value = decoded_result(TaskMeta.from_wire(self.decode_for_code(record)))
             if kind == records.STEP_FAILED and (
                 isinstance(value, UnusableValue) or is_outdated(value)
             ):

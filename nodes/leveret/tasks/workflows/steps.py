@@ -45,7 +45,7 @@ from .reader import HistoryReader
 from .replay import Replay
 from .scheduler import Step
 from .state_reader import check_receiver
-from .stored import histories
+from .stored import histories, plain_values
 from .workflow import Run, Workflow
 from .writer import UNSTORABLE_ERRORS, RunWriter, failure_meta
 
@@ -424,9 +424,10 @@ class StepExecutor:
                 await self._writer.refuse(request, "restarted without answering this update")
         try:
             messages.set_record_value(
-                record, [step.call.args, step.call.keywords], self._conf.task_serializer
+                record, [list(step.call.args), step.call.keywords], self._conf.task_serializer
             )
-            await self._writer.write(self._history.with_consumed_ids(record, used))
+            versions = plain_values.pass_form_on(self._history, self._writer.stamp(record))
+            await self._writer.write(self._history.with_consumed_ids(record, used), *versions)
         except UNSTORABLE_ERRORS as error:
             await self._record_unsendable(step, error)
 

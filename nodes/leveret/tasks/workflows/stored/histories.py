@@ -14,6 +14,8 @@ from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.tasks.workflows.scheduler import RULES
 
+from .plain_values import EXACT_VALUES_VERSION
+
 OWN_KEYS_VERSION: Final = "leveret: own keys"
 """The name of a version record that Leveret itself writes, when a run first uses keys that earlier
 releases derive differently."""
@@ -23,7 +25,7 @@ RULES_FORMAT: Final = 3
 """The first format of records whose writers know the scheduler's `RULES`."""
 ARGUMENT_CHECKS_FORMAT: Final = 4
 """The first format of runs that are paused by default if a step gets wrong arguments."""
-OWN_VERSIONS: Final = frozenset({OWN_KEYS_VERSION, SET_ASIDE_VERSION, *RULES})
+OWN_VERSIONS: Final = frozenset({OWN_KEYS_VERSION, SET_ASIDE_VERSION, EXACT_VALUES_VERSION, *RULES})
 
 
 def knows_rules(written: Record) -> bool:
