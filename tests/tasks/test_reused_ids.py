@@ -127,10 +127,16 @@ def test_an_earlier_call_that_ends_later_does_not_replace_the_result(bill, reade
     assert 20 == reader.AsyncResult("invoice").get(WITHIN_S)
 
 
-@pytest.mark.parametrize("amount", [None, 10])
-def test_a_generated_id_is_refused_after_its_end_until_it_is_forgotten(bill, amount):
-    first = bill.delay(amount)
+def test_a_generated_id_can_be_sent_again_after_a_failure(bill):
+    first = bill.delay(None)
     first.get(WITHIN_S, propagate=False)
+
+    assert 20 == bill.apply_async((20,), task_id=first.id).get(WITHIN_S)
+
+
+def test_a_generated_id_is_refused_after_a_success_until_it_is_forgotten(bill):
+    first = bill.delay(10)
+    first.get(WITHIN_S)
 
     with pytest.raises(ValueError, match=f"{first.id} was generated"):
         bill.apply_async((20,), task_id=first.id)

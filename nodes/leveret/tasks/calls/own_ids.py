@@ -52,8 +52,8 @@ _last_number = 0
 def number_calls(app: App, call: Signature) -> dict[str, int]:
     """Number the tasks of a frozen signature whose IDs may be in use. Return them by ID.
 
-    An ID that this process has generated is only checked, and has the number 0. Celery mode
-    numbers it too, because Celery lets a program send a frozen signature again.
+    A generated ID whose call is known to have succeeded gets the number 0, and is refused, because
+    readers cache such a result for good. Celery mode runs it again, as Celery does.
     """
     numbers: dict[str, int] = {}
     number = 0
@@ -65,7 +65,8 @@ def number_calls(app: App, call: Signature) -> dict[str, int]:
         is_generated_here = is_own_id(id_)
         if is_generated_here and not _may_have_ended(app, id_):
             continue
-        if is_generated_here and not dialects.current.reuses_generated_ids:
+        has_succeeded = is_generated_here and app._results.cache.status(id_) == states.SUCCESS
+        if has_succeeded and not dialects.current.reuses_generated_ids:
             numbers[id_] = 0
         else:
             numbers[id_] = number = number or _next_number()
@@ -259,11 +260,9 @@ def _refuse_unless_free(id_: str, number: int, earlier: _Earlier, *, is_revoked:
             f"the task ID {id_} was revoked, so a new call with it would be discarded too. "
             "Give the call another ID"
         )
-    is_free_for_celery = dialects.current.reuses_generated_ids or (
-        report.is_reusable and not report.is_permanent
-    )
-    is_cached_for_good = is_generated_id(id_) and not (report.call_number or is_free_for_celery)
-    if report.is_final and (not number or is_cached_for_good):
+    is_cached_for_good = report.is_permanent and is_generated_id(id_) and not report.call_number
+    is_refused = is_cached_for_good and not dialects.current.reuses_generated_ids
+    if is_refused or (report.is_final and not number):
         raise _has_ended(id_)
     # A call that was made since this one got its number is simply the later one.
     if number and report.call_number > (number if report.is_final else _next_number()):
