@@ -393,6 +393,45 @@ def test_a_value_that_would_change_is_refused(app, value):
             sent_call(app, value, serializer=serializer)
 
 
+@dataclass
+class Webhook:
+    payload: dict[str, str]
+
+
+LOOKALIKE = {"__type__": "datetime", "__value__": "x"}
+
+
+@pytest.mark.parametrize("serializer", ["json", "msgpack"])
+def test_a_dictionary_that_would_be_decoded_is_refused(app, serializer):
+    harmless = [{"__type__": marker, "__value__": "1"} for marker in ("User", [], None)]
+
+    assert harmless == arrived(app, harmless, serializer=serializer)
+    for value in LOOKALIKE, [*[{"a": 1}] * 40, LOOKALIKE], {1: (LOOKALIKE,)}, Webhook(LOOKALIKE):
+        with pytest.raises(ValueChanged, match="__type__"):
+            sent_call(app, value, serializer=serializer)
+
+
+def test_celery_mode_decodes_such_a_dictionary_and_yaml_keeps_it(app, monkeypatch):
+    assert LOOKALIKE == arrived(app, LOOKALIKE, serializer="yaml")
+    monkeypatch.setattr(dialects, "current", dialects.CELERY)
+    assert Decimal(1) == arrived(app, {"__type__": "decimal", "__value__": "1"})
+
+
+async def test_a_task_that_returns_or_raises_such_a_dictionary_ends(leveret_broker, autojump_clock):
+    app = App("farm", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
+    give = app.task(name="give", shared=False)(lambda: LOOKALIKE)
+
+    @app.task(name="fail", shared=False)
+    def fail():
+        raise LookupError(LOOKALIKE)
+
+    async with worker(app, leveret_broker.url), app.open():
+        with pytest.raises(Exception, match="would arrive as"):
+            await (await give.send())
+        with pytest.raises(LookupError, match="__value__"):
+            await (await fail.send())
+
+
 def test_the_later_calls_of_a_canvas_are_checked_when_it_is_sent(app):
     @app.task(shared=False)
     def log_in(previous, login: Login): ...

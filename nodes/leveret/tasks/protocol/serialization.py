@@ -26,12 +26,13 @@ from uuid import UUID
 import msgpack
 
 from leveret.client import Properties
-from leveret.client.type_tags import TYPES_HEADER, read_header, write_header
+from leveret.client.type_tags import TYPES_HEADER, ValueChanged, read_header, write_header
 from leveret.client.typed_values import is_lazy_text, is_typed_class, to_plain
 from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
 
 from . import tagged
+from .lookalikes import find_lookalike, marker_of
 from .shared_tags import compact_tag
 from .tagging import Tagger, needs_no_tags
 
@@ -155,11 +156,22 @@ _TYPE_DECODERS: Final[dict[str, Callable[[Any], object]]] = {
 
 def _json_object_hook(json_object: dict[str, Any]) -> object:
     """Decode a `__type__` object. Return other JSON objects unchanged."""
-    if len(json_object) == 2 and "__type__" in json_object and "__value__" in json_object:
-        decoder = _TYPE_DECODERS.get(json_object["__type__"])
+    if "__type__" in json_object and (marker := marker_of(json_object)) is not None:
+        decoder = _TYPE_DECODERS.get(marker)
         if decoder is not None:
             return decoder(json_object["__value__"])
     return json_object
+
+
+def refuse_lookalikes(value: object, body: bytes) -> None:
+    """Raise ValueChanged if a dictionary in `value`, which has this body, would be decoded."""
+    if dialects.current.sends_json_types or b"__type__" not in body:
+        return
+    if marker := find_lookalike(value, _TYPE_DECODERS, tuple(_CUSTOM_ENCODERS)):
+        raise ValueChanged(
+            f'a dictionary with only the keys "__type__" and "__value__" would arrive as the type '
+            f"{marker!r}. Send it as text, with `json.dumps`"
+        )
 
 
 _to_json: Final = json.JSONEncoder(
@@ -350,6 +362,8 @@ def type_headers(value: object, encoded: EncodedBody) -> dict[str, str]:
     is_exact = serializer.keeps_order and not dialects.current.sends_json_types
     if needs_no_tags(value, is_exact=is_exact):
         return {}
+    if serializer.decode in (from_json, _msgpack_decode):
+        refuse_lookalikes(value, encoded.body)
     tagger = Tagger(tuple(_CUSTOM_ENCODERS), is_exact=is_exact)
     tag = tagger.describe(value)
     if tagger.has_seen_set and serializer.keeps_order and not is_exact:  # Celery has no rule for it

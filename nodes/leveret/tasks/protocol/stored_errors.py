@@ -52,6 +52,7 @@ def _stored_argument(error: BaseException, argument: object) -> object:
         argument = httplib2_headers(argument, safe_text(error))
     kinds = {type(part) for part in public_data.non_public_parts(argument)}
     body = serialization.encode(argument, "json").body
+    serialization.refuse_lookalikes(argument, body)
     if issubclass(type(argument), tuple) and not public_data.collection_class(argument):
         raise TypeError("JSON would show the items that its `repr` hides")
     if any(issubclass(kind, tuple) or public_data.is_data_class(kind) for kind in kinds):

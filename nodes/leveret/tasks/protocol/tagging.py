@@ -62,7 +62,9 @@ def needs_no_tags(value: object, *, is_exact: bool) -> bool:
             pending.append(list(chain.from_iterable(map(dict.values, _only(kinds, one)))))
         else:
             pending += one
-    return (_TEXT if is_exact else PLAIN_TYPES).issuperset(map(type, keys))
+    if not is_exact:
+        return PLAIN_TYPES.issuperset(map(type, keys))
+    return _TEXT.issuperset(map(type, keys)) and "__value__" not in keys  # see `lookalikes.py`
 
 
 def _kinds_to_inspect(items: Iterable[Any]) -> set[type]:
