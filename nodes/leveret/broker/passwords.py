@@ -42,7 +42,7 @@ _ALGORITHMS: Final = {
 }
 """Maps an algorithm's name in definitions files to (our name, salt size, digest size).
 
-RabbitMQ supports neither scrypt variant. Earlier Leveret releases don't support the quick one."""
+RabbitMQ supports neither scrypt variant."""
 _ALGORITHM_BY_LENGTH: Final = {
     4 * math.ceil((salt_bytes + digest_bytes) / 3): algorithm
     for algorithm, (name, salt_bytes, digest_bytes) in _ALGORITHMS.items()

@@ -215,6 +215,7 @@ def _describe(sent):
     if found["task"].startswith("celery."):  # their arguments are signatures
         kwargs = found["kwargsrepr"] = None
     found.pop("x-delay", None)
+    found.pop("x-by-name-at", None)  # Only our workers read it.
     if (queue := sent.queue) and not queue.alias and (sent.exchange in {"", queue.exchange.name}):
         arguments = getattr(queue, "arguments", None) or {
             "x-max-priority": queue.max_priority,
