@@ -180,14 +180,11 @@ async def test_a_purge_removes_waiting_retries_but_no_delayed_message(
     assert await drain(channel) == "d"
 
 
-@pytest.mark.parametrize(("unique", "expected"), [(False, 1), (True, 2)])
-async def test_a_purge_removes_the_retry_of_a_task_unless_it_holds_a_key(
-    here, channel, leveret_drops, unique, expected
-):
+@pytest.mark.parametrize("unique", [False, True])
+async def test_a_purge_removes_the_retry_of_a_task(here, channel, leveret_drops, unique):
     app = App("shop", set_as_current=False)
     runs = []
-    if not unique:
-        leveret_drops.expect("purged", "celery")
+    leveret_drops.expect("purged", "celery")
 
     @app.task(
         shared=False,
@@ -206,8 +203,12 @@ async def test_a_purge_removes_the_retry_of_a_task_unless_it_holds_a_key(
         await trio.sleep(2)
         await channel.purge_queue("celery")
         await trio.sleep(15)
+        assert len(runs) == 1
 
-    assert len(runs) == expected
+        await send_code.send()  # Its key is free, too.
+        await trio.sleep(2)
+
+    assert len(runs) == 2
 
 
 async def test_each_attempt_has_its_own_delivery_count(channel):

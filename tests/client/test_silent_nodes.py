@@ -340,7 +340,7 @@ async def test_a_queue_keeps_its_messages_until_a_node_counts_as_lost(
             assert bodies == {b"held", b"ready"}
 
 
-async def test_a_redelivered_task_takes_three_round_trips_for_checks_and_one_for_its_claim(
+async def test_a_redelivered_task_takes_two_round_trips_for_checks(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They add to each failover, when nodes are busy and round trips are slow."""
@@ -359,13 +359,12 @@ async def test_a_redelivered_task_takes_three_round_trips_for_checks_and_one_for
         async with worker(app, here.url):
             here.network.reply_delay_s = round_trip_s
             await message.nack()
-            await trio.sleep(round_trip_s + NEWS_TIMEOUT_S)
+            await trio.sleep(round_trip_s)  # the delivery
             began_s = trio.current_time()
             await started.wait()
             round_trips = round((trio.current_time() - began_s) / round_trip_s)
 
-    # The claim comes last, or it would fence a worker that has already finished the task.
-    assert round_trips == 3 + 1
+    assert round_trips == 2
 
 
 async def slow_link(here: Scene, channel: Channel) -> None:

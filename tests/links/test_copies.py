@@ -14,8 +14,6 @@ from leveret.amqp import Properties
 from leveret.broker.labels import MessageLabels
 from leveret.links.shovel import BOOKMARK_TIMEOUT_S
 from leveret.processors.web_calls import WebCaller
-from leveret.transport import Format
-from leveret.transport.formats import NEWEST_FORMAT
 
 from .harness import LOCAL, Site, numbered, site
 
@@ -100,11 +98,6 @@ async def test_no_message_is_taken_for_a_repeat_in_many_runs(kind, seed, monkeyp
 async def test_labels_that_copies_share_are_found(monkeypatch) -> None:
     monkeypatch.setattr(MessageLabels, "_current_label", lambda _: "same")
     assert await find_lost("push", 0, monkeypatch)
-
-
-async def test_a_source_without_labels_repeats_rather_than_loses(monkeypatch) -> None:
-    monkeypatch.setattr(Format, "LABELS", NEWEST_FORMAT + 1)  # as during an upgrade
-    assert await find_lost("push", 0, monkeypatch) == set()
 
 
 async def test_a_message_that_two_copies_share_arrives_once_and_counts_as_dropped() -> None:

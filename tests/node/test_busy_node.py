@@ -13,7 +13,7 @@ from chaos.simulation.load import input_takes_time
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster
 from leveret.amqp import Ack, ContentReceived, MethodReceived, Properties, spec
 from leveret.management.operations.problems.listing import local_problems
-from leveret.transport import Format, NodeId
+from leveret.transport import NodeId
 from tests.support.node.replication import connected, is_confirmed, messages, start
 
 NODE = NodeId(1)
@@ -152,13 +152,7 @@ def test_a_queue_does_not_expire_while_its_node_has_a_request_for_it(*, is_froze
     run_simulated_cluster(1, main, nodes=1)
 
 
-@pytest.mark.parametrize("is_older_release", [False, True])
-def test_a_consumer_does_not_time_out_while_its_node_has_the_acknowledgement(
-    monkeypatch, *, is_older_release: bool
-) -> None:
-    if is_older_release:
-        monkeypatch.setattr(Format, "WAITS_BY_CLIENT", 1000)
-
+def test_a_consumer_does_not_time_out_while_its_node_has_the_acknowledgement() -> None:
     async def main(world: SimulatedCluster) -> None:
         world.client_heartbeat_s = 0
         _, follower, _ = await start(world)

@@ -15,7 +15,6 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.leader.read_ahead import ReadAheadBuffer
 from leveret.catalog.commands import DeclareQueue
-from leveret.transport import Format
 from tests.broker.node_lab import Client, Lab, lab
 
 NUMBER = 4
@@ -260,7 +259,6 @@ async def test_a_recall_ends_if_the_client_requeues_the_extra_messages_too(
 
 
 async def test_a_recall_that_crosses_a_requeue_frees_no_slot(autojump_clock, monkeypatch) -> None:
-    monkeypatch.setattr(Format, "REQUEUE_RECEIPTS", 1)
     async with lab() as node:
         await node.change(DeclareQueue("/", "q", True, False, False, b"", 1, 1, 0))
         client = await node.connect()

@@ -55,15 +55,6 @@ class UnknownRun(CeleryError, LookupError):
 class RunEnded(CeleryError):
     """The run has ended, so it can't get a signal."""
 
-    @classmethod
-    def before(cls, run: str, signal: str, state: str) -> RunEnded:
-        """Create the error for a run, given its history queue and the signal's name."""
-        workflow, id_ = split_history_queue_name(run)
-        return cls(
-            f"run {id_} of {workflow} has already ended ({state}), so it didn't get the signal "
-            f"{signal!r}"
-        )
-
 
 def is_outdated(error: object) -> bool:
     """Return whether an error says that a value's class has changed since the value was sent."""

@@ -54,10 +54,13 @@ async def check_receiver(
         found = await channel.request(request, RunState)
     if found.state not in records.ENDED_STATES or found.has_record:
         return
+    workflow, id_ = records.split_history_queue_name(run)
     if record.reply_to:
-        workflow, id_ = records.split_history_queue_name(run)
         raise NoAnswer(f"run {id_} of {workflow} has ended without answering this update")
-    raise RunEnded.before(run, record.name, found.state)
+    raise RunEnded(
+        f"run {id_} of {workflow} has already ended ({found.state}), so it didn't get the signal "
+        f"{record.name!r}"
+    )
 
 
 async def find_state(run: str, channel: OperationChannel) -> RunState | None:
