@@ -13,7 +13,14 @@ from leveret.amqp.method import Method
 from leveret.broker import stream_arguments, stream_keys
 from leveret.broker.channels.operations import consumers, owners
 from leveret.broker.settings.table import ARGUMENTS as QUEUE_ARGUMENTS
-from leveret.extensions import key_watches, requests, resumption, revocations, run_states
+from leveret.extensions import (
+    key_watches,
+    requests,
+    resumption,
+    revocations,
+    run_states,
+    waiting_calls,
+)
 from leveret.management.http.app import all_routes
 from leveret.protocols.amqp091 import channel
 from leveret.protocols.amqp10 import performatives
@@ -215,6 +222,7 @@ _REQUESTS = {
     "close-revocations": _second(_REVOKE, revocations.Close({"call": ""})),
     "look-up-revocations": _reads(_request(revocations.LookUp(["call"]))),
     "list-revoked-hashes": _reads(_request(revocations.ListHashes(0, 10))),
+    "check-key": _reads(_request(waiting_calls.CheckKey("celery.unique.x", "call", ""))),
     "run-state": _reads(_request(run_states.GetRunState(history_queue_name("x", "x")))),
 }
 
