@@ -18,6 +18,7 @@ import pytest
 
 from leveret import client
 from leveret.client import blocking
+from leveret.node.members.init_request import request_init
 from tests.support import nodes
 from tests.support.code_blocks import ROOT, blocks_of
 
@@ -49,6 +50,7 @@ def start_tls_node(folder: Path, number: int, name: str, port: int) -> nodes.Lev
         settings = settings.replace(old, new)
     if number == 1:
         settings = re.sub(r"(join|token_file) = .*\n", "", settings)
+        request_init(here / "data")
     else:
         (here / "token").write_text((folder / "machine-1/data/tls/token").read_text())
         (here / "token").chmod(0o600)
