@@ -219,6 +219,10 @@ async def test_an_outbox_keeps_the_call_until_it_has_a_route(
             session.execute(text(f"UPDATE {outbox.table.name} SET error = NULL"))
             last = outbox.call(session, echo.s("last"))
         await last
+        # The two calls run side by side, and the failure stands until the result is stored.
+        with trio.fail_after(60):
+            while not await trio.to_thread.run_sync(late.successful):  # noqa: ASYNC110
+                await trio.sleep(0.01)
         assert ["late"] == list(await late)
     outbox.close()
     engine.dispose()
