@@ -1,4 +1,4 @@
-"""What can't arrive raises an error, and only that call fails."""
+"""A message that can't arrive raises an error, and only that call fails."""
 
 from contextlib import asynccontextmanager
 

@@ -1,4 +1,4 @@
-"""A node that others can join founds a cluster only when it is told to."""
+"""A node that others can join founds a cluster only after `cluster init`."""
 
 from __future__ import annotations
 

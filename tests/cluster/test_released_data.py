@@ -1,4 +1,4 @@
-"""What any release stored opens whole. `tests/support/write_released_data.py` recorded it."""
+"""The data of every release opens whole. `tests/support/write_released_data.py` recorded it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a task and its hooks are told about their call is true."""
+"""A task and its hooks get true facts about their call."""
 
 import pytest
 import trio

@@ -1,4 +1,4 @@
-"""What a broker can do: all of Leveret's extensions, or none of them."""
+"""A broker's features: all of Leveret's extensions, or none of them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OLDEST_BROKER: Final = (1, 5)
 
 @dataclass(frozen=True)
 class Capabilities:
-    """What the broker announced at the last login."""
+    """The features that the broker announced at the last login."""
 
     is_leveret: bool = False
     """Whether the broker has Leveret's extensions."""

@@ -1,4 +1,4 @@
-"""What the results and signatures that earlier releases have stored do differently."""
+"""Reads the results and signatures that earlier releases have stored."""
 
 from __future__ import annotations
 

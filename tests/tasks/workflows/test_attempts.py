@@ -1,4 +1,4 @@
-"""What a step is told about its call is true."""
+"""A step gets true facts about its call."""
 
 import threading
 

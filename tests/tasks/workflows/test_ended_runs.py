@@ -1,4 +1,4 @@
-"""Whoever signals a run that has ended gets an error."""
+"""A signal to a run that has ended raises an error."""
 
 import pytest
 import trio

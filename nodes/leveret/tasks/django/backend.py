@@ -215,7 +215,7 @@ class LeveretBackend(BaseTaskBackend):
     def _running_result(
         self, task: Any, request: Request, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Any:
-        """Return what a task is told about its call. Only a repeated call asks the broker."""
+        """Return the result for a task's context. Only a repeated call asks the broker."""
         repeats = request.retries + request._snoozes + request.replaced_task_nesting
         reports = []
         if repeats or request.delivery_info.get("redelivered") or "x-death" in request.headers:

@@ -378,7 +378,7 @@ def fail_externally(
 
 
 def report_late_failure(task: AnyTask, request: Request, result: TaskResult) -> None:
-    """Call the hooks for a failure that came after the task's hooks had heard of another outcome.
+    """Call the hooks for a failure, although they have already run for another outcome.
 
     They can't retry the call any more.
     """

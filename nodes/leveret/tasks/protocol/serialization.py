@@ -68,7 +68,7 @@ class Serializer:
     needs_tags: bool = False
     """Whether it writes typed values as plain data, so that their types travel in a header."""
     keeps_order: bool = False
-    """Whether it never sorts keys. Exact tags need that, because they go by position."""
+    """Whether it never sorts keys. Exact tags need that, because they rely on positions."""
 
 
 _CUSTOM_ENCODERS: Final[dict[type, tuple[str | None, Callable[[Any], object]]]] = {}

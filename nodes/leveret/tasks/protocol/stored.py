@@ -14,7 +14,7 @@ _MOVED_MODULES: Final = {
 
 
 class Unpickler(pickle.Unpickler):
-    """Finds a class in the module that has it today."""
+    """Finds a class in its current module."""
 
     def find_class(self, module: str, name: str) -> object:
         return super().find_class(_MOVED_MODULES.get(module, module), name)

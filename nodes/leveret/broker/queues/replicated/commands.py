@@ -580,7 +580,7 @@ class Leave(QueueCommand, tag=21):
 
 
 class Checks(msgspec.Struct, gc=False):
-    """What the log needs beside the messages, to fill in the fields of `AddChecked`."""
+    """The inputs, other than the messages, from which the log fills in `AddChecked`."""
 
     publisher_ranges: Iterable[PublisherRange]
     """The messages' publishers and sequence numbers, in order."""

@@ -97,7 +97,7 @@ class Draft:
 
 
 class Uncommitted(NamedTuple):
-    """What a caller keeps of a call until its transaction ends.
+    """The part of a call that its caller keeps until its transaction ends.
 
     numbers: the numbers of the calls whose IDs may be in use, by ID.
     """
