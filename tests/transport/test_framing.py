@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from leveret.transport import BufferList, FrameError
 from leveret.transport.framing import (
-    KEEPALIVE_FRAME,
     LENGTH_PREFIX,
     FrameDecoder,
     FrameEncoder,
@@ -184,7 +183,8 @@ def test_lists_arrive_as_tuples_and_bytes_as_bytes() -> None:
 
 
 def test_signs_of_life_are_no_messages() -> None:
-    data = KEEPALIVE_FRAME + encode(("a", 1)) + KEEPALIVE_FRAME * 2 + encode(("a", 2))
+    empty = bytes(4)
+    data = empty + encode(("a", 1)) + empty * 2 + encode(("a", 2))
     whole = decoder(LIMIT)
     single = decoder(LIMIT)
 

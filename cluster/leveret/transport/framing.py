@@ -1,6 +1,6 @@
 """The frames between nodes: a `<I` length, then MessagePack `[channel, payload]`.
 
-An empty frame is a keepalive. Payloads consist of None, bool, int, float, str, bytes, sequences and
+An empty frame is ignored. Payloads consist of None, bool, int, float, str, bytes, sequences and
 maps. Sequences and `array_like` structs arrive as tuples. Decoding can't run code or build other
 types.
 
@@ -30,7 +30,6 @@ from .errors import FrameError
 
 __all__ = [
     "FRAME_BYTES_MAX",
-    "KEEPALIVE_FRAME",
     "FrameDecoder",
     "FrameEncoder",
     "body_size",
@@ -41,7 +40,6 @@ __all__ = [
 ChannelMessage = tuple[str, object]
 
 LENGTH_PREFIX = struct.Struct("<I")
-KEEPALIVE_FRAME = LENGTH_PREFIX.pack(0)
 
 FRAGMENT_FLAG = 1 << 31
 LAST_FRAGMENT_FLAG = 1 << 30
