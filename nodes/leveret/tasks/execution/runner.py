@@ -413,7 +413,7 @@ def unstorable_result_error(error: Exception, reply_to: str | None) -> Exception
 def _handle_return(task: AnyTask, request: Request, value: object, started_at: float) -> TaskResult:
     """Wrap a task's return value in a `TaskResult`, and call its hooks and signal handlers."""
     if request._batch_calls:  # the hooks run later, for each call
-        outcomes = request._batch_outcome or {}
+        outcomes = request._batch_outcomes or {}
         runtime_s = time.perf_counter() - started_at
         result = TaskResult(states.SUCCESS, outcomes, None, runtime_s)
         return _finish(task, request, result, states.IGNORED)

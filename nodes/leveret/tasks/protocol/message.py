@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from operator import attrgetter
-from typing import Any, ClassVar, Final, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self, TypeVar, cast
 
 from leveret.client import Properties
 from leveret.client.type_tags import TYPES_HEADER
@@ -23,6 +23,9 @@ from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
 from leveret.tasks.exceptions import InvalidTaskError, Retry
 
 from . import serialization
+
+if TYPE_CHECKING:
+    from .task_context import TaskContext
 
 T = TypeVar("T")
 
@@ -160,9 +163,17 @@ class CustomEvent:
     fields: dict[str, Any]
 
 
+class ItemOutcome(NamedTuple):
+    """The value or the exception that a batch has returned for one call."""
+
+    value: Any
+    is_pickled: bool = False
+    """Whether it comes from a child process. The worker passes it on without reading it."""
+
+
 @dataclass
 class Request:
-    """One call of a task: the content of its message, and its execution context.
+    """What a task sees of its call, and what it has asked for. The worker's state is an `Attempt`.
 
     timelimit: the hard and the soft limit, in seconds.
     chain: the remaining tasks of the chain, in reverse order.
@@ -213,9 +224,6 @@ class Request:
     """Reports a state and its metadata to the caller."""
     next_attempt: BaseException | None = field(default=None, repr=False)
     """The exception of the task's last call of `retry` or `replace`, which it may have caught."""
-    failure: tuple[str, Any] | None = field(default=None, repr=False)
-    """The final state and value that the task set with `update_state`. They are stored if the task
-    then raises `Ignore`."""
     added_to_chord: list[Any] = field(default_factory=list, repr=False)
     """Signatures that the task has added to its chord's header."""
     direct_reply_to: str | None = field(default=None, repr=False)
@@ -232,21 +240,21 @@ class Request:
     _snoozes: int = 0
     """How often the call has snoozed. The attribute `retries` leaves these out. The header includes
     them, because all workers tell a call's attempts apart by it."""
-    _batch_calls: list[Any] | None = field(default=None, repr=False)
+    _batch_calls: list[tuple[Sequence[Any], Mapping[str, Any]]] | None = field(
+        default=None, repr=False
+    )
     """If this request stands for a whole batch: the (args, kwargs) of its calls."""
-    _batch_outcome: Any = field(default=None, repr=False)
-    """A call's `ItemOutcome`. For a whole batch, those of its calls, by position."""
+    _batch_outcome: ItemOutcome | None = field(default=None, repr=False)
+    """What its batch has returned for this call."""
 
     # These aren't dataclass fields, because copies of a request may be sent to other processes.
     final_error = cast("Exception | None", None)
     """The error for which an automatic retry has already been refused."""
     _saved_context = cast("Context | None", None)
-    task_context = cast("Any", None)
-    """In a worker, what builds the task's follow-ups: see `worker/task_context.py`."""
-    _resumable_id = ""
-    """The queue's name for the message, if the worker can resume its delivery."""
-    _receipt = cast("Any", None)
-    """In a worker, how it got this attempt: see `worker/ownership.py`."""
+    task_context = cast("TaskContext | None", None)
+    """The link to the worker that runs the task."""
+    _batch_outcomes = cast("dict[int, ItemOutcome] | None", None)
+    """If this request stands for a whole batch: the outcomes of its calls, by position."""
     earlier_retries = cast("list[Retry] | None", None)
     """The retries that the task has asked for before `next_attempt`."""
 
@@ -268,7 +276,7 @@ class Request:
     @property
     def request_dict(self) -> dict[str, Any]:
         """The attributes and the custom headers, for handlers of `task_received`."""
-        private = "_receipt", "_resumable_id", "_hides_arguments", "_batch_calls", "_batch_outcome"
+        private = "_hides_arguments", "_batch_calls", "_batch_outcome"
         attributes = {name: value for name, value in vars(self).items() if name not in private}
         attributes.pop("_sent_timelimit", None)
         attributes.setdefault("snoozes", attributes.pop("_snoozes"))

@@ -15,11 +15,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping, MutableSequ
 from contextlib import suppress
 from copy import deepcopy
 from functools import wraps
-from typing import Any, Final, NamedTuple, get_origin
+from typing import Any, Final, get_origin
 
 from leveret.client import typed_values
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.message import ItemOutcome, Request
 from leveret.tasks.support import hooks
 from leveret.tasks.support.introspection import signature_of
 
@@ -35,14 +35,6 @@ _CONFLICTS: Final = {
     **dict.fromkeys(("at_most", "cluster_rate_limit", "limit_by"), _HELD_BACK),
     "pydantic": "it doesn't validate a list's items. Use convert_values=True instead",
 }
-
-
-class ItemOutcome(NamedTuple):
-    """The value or the exception that a batch has returned for one call."""
-
-    value: Any
-    is_pickled: bool = False
-    """Whether it comes from a child process. The worker passes it on without reading it."""
 
 
 def enable_batches(task: RunnableTask[..., Any, Any], options: Mapping[str, Any]) -> None:
@@ -164,12 +156,13 @@ def _distribute(request: Request, items: Mapping[int, Any], returned: object) ->
             f"value or exception for each of its {len(items)} items, not {_kind_of(returned)}"
         )
     if request._batch_calls and not request.called_directly:
-        request._batch_outcome = dict(zip(items, map(ItemOutcome, values), strict=True))
+        request._batch_outcomes = dict(zip(items, map(ItemOutcome, values), strict=True))
         return None
     if items:
         value = values[0]
     else:
         outcome = request._batch_outcome
+        assert outcome is not None
         request._batch_outcome = None
         value = pickle.loads(outcome.value) if outcome.is_pickled else outcome.value  # noqa: S301 - our own
     if isinstance(value, type) and issubclass(value, BaseException):

@@ -15,7 +15,7 @@ from copy import deepcopy
 from datetime import datetime, timedelta
 from functools import cached_property, lru_cache, partial, wraps
 from random import Random
-from typing import Any, ClassVar, Final, Generic, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar, cast
 from uuid import UUID
 
 from leveret.client.type_tags import ValueChanged
@@ -45,6 +45,9 @@ from leveret.tasks.support.unused_keywords import warn_of_unknown
 
 from .async_library import choose_library
 from .validation import MisfitHandler, TypeConverter
+
+if TYPE_CHECKING:
+    from leveret.tasks.execution.runner import Replaced
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -554,7 +557,7 @@ class RunnableTask(Generic[P, R, T]):
             self._set_next_attempt(snooze)
         raise snooze
 
-    def _set_next_attempt(self, predicate: TaskPredicate) -> None:
+    def _set_next_attempt(self, predicate: Retry | Replaced) -> None:
         """Make the worker act on a `Retry` or `Replaced`, however the running attempt ends."""
         request = self.request
         if request.called_directly:
@@ -631,7 +634,7 @@ class RunnableTask(Generic[P, R, T]):
     def is_terminated(self) -> bool:
         """Return whether the running call was revoked with `terminate`. This asks no broker."""
         context = self.request.task_context
-        return context is not None and bool(context.notice_terminate())
+        return context is not None and context.notice_terminate()
 
     def send_event(
         self, type_: str, /, *, retry: object = None, retry_policy: object = None, **fields: Any

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import time
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Final
+
+from leveret.tasks.protocol.task_context import TaskContext
 
 FINISH_TIMEOUT_S: Final = 30.0
 """How long a terminate spares a hook, or a function that checks `is_terminated()`."""
@@ -26,13 +28,12 @@ def take_stop() -> bool:
     return True
 
 
-def time_left_s(task_context: Any) -> float:
+def time_left_s(task_context: TaskContext) -> float:
     """Return how long the code that a terminate has spared may still run."""
-    deadline_s: float = task_context.deadline_s
-    return max(deadline_s - time.monotonic(), 0.0)
+    return max(task_context.deadline_s - time.monotonic(), 0.0)
 
 
-def stop_delay_s(task_context: Any) -> float:
+def stop_delay_s(task_context: TaskContext | None) -> float:
     """Return how long to wait before a cancellation is passed on to the current code.
 
     Time limits and the worker's shutdown cancel it too, and they never wait.

@@ -134,7 +134,7 @@ class WorkerActor(Actor[WorkerMessage]):
         except InvalidMessage as invalid:
             self._spawn(delivery, queue, reporter.refuse_invalid, delivery, queue, invalid.reason)
         except UnknownTask as unknown:
-            self._spawn(delivery, queue, reporter.handle_unknown_task, unknown.request, delivery)
+            self._spawn(delivery, queue, reporter.handle_unknown_task, unknown.call, delivery)
         except Exception as error:  # noqa: BLE001 - one message must not stop the worker
             self._spawn(delivery, queue, _raise, error)
         else:
@@ -187,6 +187,7 @@ class WorkerActor(Actor[WorkerMessage]):
             self._journal.task_finished(request)
         self._duplicates.on_stop(
             request,
+            attempt.delivery_id,
             has_finished=ending.has_finished,
             is_retried_in_place=ending.is_retried_in_place,
         )

@@ -6,7 +6,7 @@ from copy import copy
 from datetime import UTC, datetime
 from typing import Any
 
-from leveret.client import Message, lowlevel
+from leveret.client import Message
 from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import retry_headers
 from leveret.tasks.config import dialects
@@ -16,7 +16,7 @@ from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.task import Task
 
-from .attempt import Attempt
+from .attempt import Attempt, ReceivedCall
 from .claim import StartClaim
 from .conditions.permits import ClusterLimiter
 from .crash_journal import CrashJournal
@@ -43,8 +43,8 @@ class InvalidMessage(Exception):
 class UnknownTask(Exception):
     """A message calls a task that isn't registered in this worker."""
 
-    def __init__(self, request: Request) -> None:
-        self.request = request
+    def __init__(self, call: ReceivedCall) -> None:
+        self.call = call
 
 
 class Admission:
@@ -80,7 +80,6 @@ class Admission:
             raise InvalidMessage(error) from error
         if self._worker.app.conf.task_hide_arguments:  # its sender may lack the setting
             request._hide_arguments()
-        request._resumable_id = lowlevel.delivery_id(delivery)
         request.hostname = self._worker.hostname
         if request.retries or request._snoozes:  # a direct reply could overtake the last state
             request.direct_reply_to = None
@@ -95,9 +94,9 @@ class Admission:
         task = self._worker.app.tasks.find(request.task)
         if task is not None and message.BY_NAME_HEADER in delivery.headers:
             _apply_default_expiry(task, request, delivery.headers[message.BY_NAME_HEADER])
-        self._ownership.record_delivery(request, delivery, can_run=task is not None)
+        receipt = self._ownership.make_receipt(delivery, can_run=task is not None)
         if task is None:
-            raise UnknownTask(request)
+            raise UnknownTask(ReceivedCall(None, request, delivery, receipt))
         acks_late = resolve_option(task, "acks_late", self._worker.app.conf)
         # With `ordered_by`, the acknowledgement lets the next call start.
         acks_late = bool(acks_late or task.ordered_by or task._batching)
@@ -111,7 +110,7 @@ class Admission:
             can_isolate=self._can_isolate,
         )
         claim = StartClaim(request, delivery, self._journal)
-        return Attempt(task, request, delivery, queue=queue, facts=facts, claim=claim)
+        return Attempt(task, request, delivery, receipt, queue=queue, facts=facts, claim=claim)
 
     def decide(self, attempt: Attempt) -> Action:
         """Return what to do next, by the facts that are known now.
@@ -146,12 +145,11 @@ class Admission:
         request = attempt.request
         delivery = attempt.delivery
         facts = copy(attempt.facts)
-        scheme = self._ownership.scheme(delivery)
         if action is Action.WAIT:
-            await scheme.wait_for_news(request, facts)
+            await self._ownership.scheme(delivery).wait_for_news(request, facts)
             facts.has_waited = True
         elif action is Action.LOOK_UP:
-            facts.has_finished = await scheme.has_finished(request, request._receipt)
+            facts.has_finished = await self._ownership.has_finished(attempt)
         elif action is Action.CHECK_REVOKED:
             facts.is_revoked = await self._worker.revocations.includes(request, delivery)
             facts.has_checked_revoked = True

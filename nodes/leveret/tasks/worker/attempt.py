@@ -1,4 +1,4 @@
-"""One delivery of a task in a worker: an entry of the worker's table of attempts."""
+"""The worker's state for one call. The task itself sees only its `Request`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 import trio
 from msgspec import Struct
 
-from leveret.client import Message
+from leveret.client import Message, lowlevel
 from leveret.tasks import states
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import TaskResult
@@ -22,6 +22,8 @@ from leveret.tasks.task import Task
 
 from .claim import Resource, StartClaim
 from .decisions import DeliveryFacts
+from .receipt import Receipt
+from .task_context import AttemptContext
 
 
 class Phase(Enum):
@@ -42,22 +44,52 @@ class Ending(Struct):
     """Whether the message itself is the retry. If the queue loses that, it must run again."""
 
 
-class Attempt:
+class ReceivedCall:
+    """A call whose end this worker reports. Only an `Attempt` can also run here.
+
+    task: None if it isn't registered in this worker.
+    delivery: None if the message was lost with the worker's previous process.
+    receipt: None if no other worker can take the call over.
+    """
+
+    def __init__(
+        self,
+        task: Task[..., Any, Any] | None,
+        request: Request,
+        delivery: Message | None,
+        receipt: Receipt | None = None,
+    ) -> None:
+        self.task = task
+        self.request = request
+        self.delivery = delivery
+        self.receipt = receipt
+        self.delivery_id = "" if receipt is None else lowlevel.delivery_id(receipt.delivery)
+        """The queue's name for the message, if the worker can resume its delivery."""
+        self.context: AttemptContext | None = None
+        """The exchange with the task's thread or process, once the call may start."""
+        self.reported_failure: tuple[str, object] | None = None
+        """The final state and value that the task has set with `update_state`. They are stored if
+        the task then raises `Ignore`."""
+
+
+class Attempt(ReceivedCall):
     """A delivery of a known task. Only the actor changes it. Whoever runs it uses its claim."""
+
+    task: Task[..., Any, Any]
+    delivery: Message
 
     def __init__(
         self,
         task: Task[..., Any, Any],
         request: Request,
         delivery: Message,
+        receipt: Receipt | None = None,
         *,
         queue: str,
         facts: DeliveryFacts,
         claim: StartClaim,
     ) -> None:
-        self.task = task
-        self.request = request
-        self.delivery = delivery
+        super().__init__(task, request, delivery, receipt)
         self.queue = queue
         self.facts = facts
         self.claim = claim
@@ -96,6 +128,10 @@ class Attempt:
         """Whether the broker takes the message back without counting the delivery."""
         return self.delivery.can_release
 
+    def attach(self, context: AttemptContext) -> None:
+        """Link the attempt and its request to the code that is about to run."""
+        self.context = self.request.task_context = context
+
     def withdraw(self) -> None:
         """Cancel the attempt if it still waits, so that another worker gets it."""
         resource = self.claim.waits_for
@@ -110,7 +146,7 @@ class Attempt:
         hooks of an outcome that counts.
         """
         claim = self.claim
-        context = self.request.task_context
+        context = self.context
         is_waiting = claim.close(only_if_waiting=True) or claim.started_at is None
         is_running = not (is_waiting or claim.has_stopped)
         # A run needs the result of a step that has begun, to undo it.
@@ -126,7 +162,7 @@ class Attempt:
         is_kill = signum == signal.SIGKILL
         if is_running and not terminate:
             return
-        if is_running and claim.is_finishing and (not is_kill or context.is_building):
+        if is_running and claim.is_finishing and (not is_kill or (context and context.is_building)):
             return
         if terminate:
             self.terminate_signal = signum
@@ -138,7 +174,8 @@ class Attempt:
     def commit(self, result: TaskResult | None) -> bool:
         """Return whether the hooks of the function's outcome may run. Any thread may call this."""
         if self.may_have_missed_cancel:  # The broker is asked later, so that no thread waits.
-            self.request.task_context.is_in_doubt = True
+            assert self.context is not None
+            self.context.is_in_doubt = True
             return not self.claim.is_revoked
         if not self.claim.commit():
             return False

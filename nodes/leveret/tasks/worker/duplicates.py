@@ -72,7 +72,9 @@ class DuplicateFilter:
         """For each task ID that a duplicate waits for, the event that an attempt has stopped."""
         self._stored_states = BatchedLookup(self._read_states)
 
-    def on_stop(self, request: Request, *, has_finished: bool, is_retried_in_place: bool) -> None:
+    def on_stop(
+        self, request: Request, delivery_id: str, *, has_finished: bool, is_retried_in_place: bool
+    ) -> None:
         """Record that this worker has stopped handling a task.
 
         has_finished: whether the broker has stored the task's result.
@@ -80,7 +82,7 @@ class DuplicateFilter:
         if has_finished or is_retried_in_place:
             mark = FINISHED_ATTEMPT_HEADER if has_finished else RETRIED_ATTEMPT_HEADER
             key = request.id + _branch(request), mark
-            self._finished_attempts[key] = attempt_number(request), request._resumable_id
+            self._finished_attempts[key] = attempt_number(request), delivery_id
             self._finished_attempts.move_to_end(key)
             if len(self._finished_attempts) > REMEMBERED_TASKS_MAX:
                 self._finished_attempts.popitem(last=False)

@@ -116,8 +116,8 @@ class TaskExecutor:
         """Record that a task neither waits nor runs. Its result isn't reported yet."""
         attempt.claim.stop()
         attempt.report_revoked = None
-        if attempt.request.task_context is not None:
-            attempt.request.task_context.close()
+        if attempt.context is not None:
+            attempt.context.close()
         # The journal keeps what nobody else would report after a crash.
         if self._journal and attempt.facts.acks_late and attempt.claim.result is None:
             self._journal.task_finished(attempt.request)

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from leveret.tasks.execution.runner import TaskResult
     from leveret.tasks.protocol.message import Request
 
+    from .attempt import ReceivedCall
     from .held_messages import HeldMessages
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -62,9 +63,8 @@ class FailedCallKeeper:
 
     async def keep(
         self,
-        request: Request,
+        call: ReceivedCall,
         result: TaskResult,
-        delivery: Message | None,
         *,
         has_run: bool = False,
         is_rejected: bool = True,
@@ -77,6 +77,8 @@ class FailedCallKeeper:
             ClientError: it isn't stored, so it must be requeued.
             RequeueMessage: it has run, and the worker began to shut down before it was stored.
         """
+        request = call.request
+        delivery = call.delivery
         task = self._app.tasks.find(request.task)
         is_wanted = resolve_option(task, "keep_failed", self._app.conf)
         is_reported = has_run and self._is_reported(request)
@@ -85,7 +87,7 @@ class FailedCallKeeper:
             return False
         queue = request.delivery_info["queue"]
         delays = Backoff(RETRY_DELAY_MIN_S, RETRY_DELAY_MAX_S)
-        while refusal := await self._try_to_store(request, result, delivery):
+        while refusal := await self._try_to_store(call, result):
             stays = (
                 delivery is not None
                 and isinstance(refusal, ChannelClosed)
@@ -131,10 +133,10 @@ class FailedCallKeeper:
             and not app.tasks[request.task].is_ignored(app.conf, request, states.FAILURE)
         )
 
-    async def _try_to_store(
-        self, request: Request, result: TaskResult, delivery: Message | None
-    ) -> Exception | None:
+    async def _try_to_store(self, call: ReceivedCall, result: TaskResult) -> Exception | None:
         """Return the error if a requeue wouldn't help, or else raise it."""
+        request = call.request
+        delivery = call.delivery
         try:
             if delivery is not None and ("task" in delivery.headers or request.task == NOT_A_TASK):
                 properties = delivery.properties
@@ -145,7 +147,7 @@ class FailedCallKeeper:
                 properties, body = message.encode(request, serializer=serializer, now=clock.now())
             async with self._channels:
                 name = self._ownership.call_name(request, delivery)
-                await self._store(request, result, properties, body, name=name)
+                await self._store(call, result, properties, body, name=name)
         except OwnershipLost:
             raise
         except (ClientError, TypeError, ValueError) as error:
@@ -157,13 +159,14 @@ class FailedCallKeeper:
 
     async def _store(
         self,
-        request: Request,
+        call: ReceivedCall,
         result: TaskResult,
         original: Properties,
         body: bytes,
         *,
         name: str,
     ) -> None:
+        request = call.request
         # If this worker dies now, the call fails once more, and the broker drops the second copy.
         previous = str(original.headers and original.headers.get(FAILURE_HEADER))
         publisher = f"failed/{name}/{crc32(body, crc32(previous.encode(errors='replace')))}", 1
@@ -184,9 +187,9 @@ class FailedCallKeeper:
             properties,
             failure,
             publisher=publisher if self._is_leveret else None,
-            owner=self._ownership.claim_for(request, for_failure=True),
+            owner=self._ownership.claim_for(call, for_failure=True),
         )
-        self._ownership.on_failure_confirmed(request)
+        self._ownership.on_failure_confirmed(call)
 
 
 def _for_rerun(original: Properties, request: Request) -> Properties:

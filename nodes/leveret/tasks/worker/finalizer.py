@@ -64,7 +64,7 @@ from leveret.tasks.workflows.messages import convert_result_for_destination
 from leveret.tasks.workflows.progress import step_reports
 
 from . import follow_ups
-from .attempt import revoked_result, task_label
+from .attempt import Attempt, ReceivedCall, revoked_result, task_label
 from .brief_results import cut_results
 from .delays import limit_blocking_delay
 from .duplicates import DELIVERY_HEADER, RETRIED_ATTEMPT_HEADER, attempt_number
@@ -84,10 +84,9 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
-    from .attempt import Attempt, Ending
-    from .claim import StartClaim
+    from .attempt import Ending
     from .direct_reply import DirectReplySender
-    from .task_context import TaskContext
+    from .task_context import AttemptContext
 
 RETRY_DELAY_S: Final = 0.1
 RETRY_DELAY_MAX_S: Final = 30.0
@@ -132,8 +131,7 @@ class TaskFinalizer:
 
     def state_messages(
         self,
-        request: Request,
-        task: Task[..., Any, Any],
+        call: ReceivedCall,
         state: str,
         meta: object,
         *,
@@ -144,20 +142,23 @@ class TaskFinalizer:
         Raises:
             TypeError, ValueError: `meta` can't be serialized.
         """
+        request = call.request
+        task = call.task
         batch = OutgoingBatch()
         self._add_result(batch, request, task, state, meta, is_explicit=is_explicit)
         return batch.messages + step_reports(self._app, request, state, meta)
 
-    async def send_states(self, request: Request, messages: list[OutgoingMessage]) -> None:
+    async def send_states(self, call: ReceivedCall, messages: list[OutgoingMessage]) -> None:
         """Publish intermediate states. Other failures are only logged, so that the task continues.
 
         Raises:
             OwnershipLost: another worker has taken over.
         """
+        request = call.request
         batch = OutgoingBatch()
         batch.messages += messages
         try:
-            await self._transport.send(batch, owner=self._ownership.claim_for(request))
+            await self._transport.send(batch, owner=self._ownership.claim_for(call))
         except OwnershipLost:
             raise
         except Exception as error:  # noqa: BLE001 - the task's result is still reported
@@ -165,20 +166,20 @@ class TaskFinalizer:
 
     def reply_from_thread(
         self,
-        request: Request,
-        task: Task[..., Any, Any],
+        call: Attempt,
         task_result: TaskResult,
-        claim: StartClaim,
     ) -> None:
         """Send a direct reply for a successful task that has no follow-ups.
 
         This runs in the task's thread, which saves a trip through the event loop.
         """
+        request = call.request
+        task = call.task
         # A task with a `unique_key` must release the key before its caller sees the result.
         if (
             is_plain_success(request, task_result)
             and KEY_HEADER not in request.headers
-            and not self._ownership.is_in_doubt(request)
+            and not self._ownership.is_in_doubt(call)
         ):
             batch = OutgoingBatch()
             details = task_result.state, task_result.value
@@ -189,12 +190,13 @@ class TaskFinalizer:
                     task,
                     *details,
                     ends_attempt=True,
+                    delivery_id=call.delivery_id,
                     runtime_s=task_result.runtime_s,
                 )
             except Exception:  # noqa: BLE001 - `finalize` meets the same error, and fails the call
                 return
             for result in batch.messages:
-                self._direct_replies.send_from_thread(request, result, claim)
+                self._direct_replies.send_from_thread(request, result, call.claim)
 
     async def report_unreadable(self, properties: Properties, error: Exception) -> None:
         """Report a failure to the sender of an unreadable message, if the sender is known."""
@@ -209,12 +211,10 @@ class TaskFinalizer:
 
     async def finalize(
         self,
-        request: Request,
-        task: Task[..., Any, Any] | None,
+        call: ReceivedCall,
         result: TaskResult,
         *,
         is_rejected: bool = False,
-        attempt: Attempt | None = None,
         ending: Ending | None = None,
         on_success: Callable[[Request, Any, TaskResult], None] | None = None,
     ) -> TaskResult | None:
@@ -225,14 +225,16 @@ class TaskFinalizer:
 
         is_rejected: the message will be rejected. If it is replayed from a dead-letter queue, the
             task must run again.
-        attempt: has the result if the task's thread has made it final. If its own message can
-            serve as the retry, that message is settled here, and `ending` says so.
+        ending: says so if the call's own message serves as the retry, and is settled here.
         on_success: called once nothing can turn a success into a failure any more.
 
         Raises:
             ClientError: the broker didn't accept the messages.
             RequeueMessage: the worker began to shut down first.
         """
+        request = call.request
+        task = call.task
+        attempt = call if isinstance(call, Attempt) else None
         if (
             task is not None
             and not (attempt and attempt.claim.result)
@@ -250,11 +252,9 @@ class TaskFinalizer:
             children = list(request.children)
             try:
                 await self._publish_result(
-                    request,
-                    task,
+                    call,
                     result,
                     is_rejected=is_rejected,
-                    attempt=attempt,
                     ending=ending,
                     on_success=on_success,
                 )
@@ -267,21 +267,22 @@ class TaskFinalizer:
                     return TaskResult(states.FAILURE, error, text, result.runtime_s)
                 _log_lost_follow_ups(request, error)
                 request.callbacks = request.errbacks = request.chain = request.chord = None
-                await self._publish_result(request, task, result, is_rejected=is_rejected)
+                await self._publish_result(call, result, is_rejected=is_rejected)
             return None
 
     async def _publish_result(
         self,
-        request: Request,
-        task: Task[..., Any, Any] | None,
+        call: ReceivedCall,
         task_result: TaskResult,
         *,
         is_rejected: bool,
-        attempt: Attempt | None = None,
         ending: Ending | None = None,
         on_success: Callable[[Request, Any, TaskResult], None] | None = None,
     ) -> None:
         # Send the result last, because a stored result means that the task needn't run again.
+        request = call.request
+        task = call.task
+        attempt = call if isinstance(call, Attempt) else None
         result = OutgoingBatch()
         add_final_state = partial(
             self._add_result,
@@ -289,14 +290,15 @@ class TaskFinalizer:
             request,
             task,
             ends_attempt=not is_rejected,
+            delivery_id=call.delivery_id,
             runtime_s=task_result.runtime_s,
             eta=_next_eta(task_result),
         )
         batch = None
         replied = attempt.claim.result if attempt and task_result.state == states.SUCCESS else None
         if task_result.state != states.SUCCESS or (replied is None and request.has_follow_ups):
-            batch = request.task_context and await request.task_context.take_prepared(task_result)
-            batch = batch or await self.prepare_follow_ups(request, task, task_result)
+            batch = call.context and await call.context.take_prepared(task_result)
+            batch = batch or await self.prepare_follow_ups(call, task_result)
         if task_result.state == states.SUCCESS:
             if replied is not None:
                 result.messages.append(replied)
@@ -306,10 +308,10 @@ class TaskFinalizer:
                 except _SERIALIZATION_ERRORS as error:
                     raise unstorable_result_error(error, request.reply_to) from error.__cause__
         elif task_result.is_snooze:
-            await self._ownership.confirm(request)  # another worker may have a second copy
+            await self._ownership.confirm(call)  # another worker may have a second copy
             add_final_state(states.SNOOZED, None)
         elif task_result.state == states.RETRY:
-            await self._ownership.confirm(request)  # another worker may have a second copy
+            await self._ownership.confirm(call)  # another worker may have a second copy
             # No caller raises this exception, and a task may retry often, so store no attributes.
             cause = exception_to_dict(task_result.value, with_state=False)
             details = task_result.state, cause, task_result.traceback
@@ -327,8 +329,8 @@ class TaskFinalizer:
                 add_final_state(*details, ends_attempt=False, is_retried_in_place=True)
             else:
                 add_final_state(*details)
-        elif task_result.state == states.IGNORED and request.failure is not None:
-            add_final_state(*request.failure, is_explicit=True)
+        elif task_result.state == states.IGNORED and call.reported_failure is not None:
+            add_final_state(*call.reported_failure, is_explicit=True)
         elif task_result.state in states.PROPAGATE_STATES:
             add_final_state(*_failure_details(request, task_result))
             if request.errbacks and result.messages and not (batch and batch.messages):
@@ -343,7 +345,7 @@ class TaskFinalizer:
             await self._direct_replies.trace_result(request, task_result)
         if batch and (batch.messages or batch.queues):
             has_failed = task_result.state in states.PROPAGATE_STATES
-            await self._send_follow_ups(request, batch, has_failed=has_failed)
+            await self._send_follow_ups(call, batch, has_failed=has_failed)
         # If possible, the log and the monitors learn of a success before its caller.
         may_be_too_large = result.messages and len(result.messages[0].body) > CERTAIN_RESULT_BYTES
         if on_success is not None and not may_be_too_large:
@@ -353,11 +355,11 @@ class TaskFinalizer:
             and result.messages
             and task_result.state != states.RETRY
             and not (attempt and attempt.claim.has_replied)  # then the pool has delayed it
-            and not self._ownership.is_in_doubt(request)
+            and not self._ownership.is_in_doubt(call)
         ):
             await self._direct_replies.reply_and_await_store_time(request, result.messages[0])
         try:
-            await self._send_with_retry(request, result)
+            await self._send_with_retry(call, result)
         except MessageTooLarge as error:
             if not is_plain_success(request, task_result):
                 request.errbacks = None  # a call never gets both kinds of follow-ups
@@ -366,20 +368,20 @@ class TaskFinalizer:
                 raise unstorable_result_error(error, request.reply_to) from error.__cause__
             result.messages.clear()
             add_final_state(states.FAILURE, exception_to_dict(error))
-            await self._send_with_retry(request, result)
+            await self._send_with_retry(call, result)
         if on_success is not None and may_be_too_large:
             on_success(request, task, task_result)
 
-    async def prepare_follow_ups(
-        self, request: Request, task: Task[..., Any, Any] | None, result: TaskResult
-    ) -> OutgoingBatch:
+    async def prepare_follow_ups(self, call: ReceivedCall, result: TaskResult) -> OutgoingBatch:
         """Call a task's errbacks, settle its part of a chord, and return what remains to send."""
+        request = call.request
+        task = call.task
         batch = OutgoingBatch()
         if result.state == states.SUCCESS:
             if request.callbacks or request.chain or request.added_to_chord:
-                batch = await self._build(follow_ups.build_successors, request, result)
+                batch = await self._build(follow_ups.build_successors, call, result)
             if request.chord is not None and not (request.chain or request.added_to_chord):
-                await self._submit_chord_part(request, result)
+                await self._submit_chord_part(call, result)
         elif result.state in {states.RETRY, REPLACED}:
             if request.earlier_retries:
                 # Send these before the last one, whose result makes workers skip this attempt.
@@ -387,25 +389,26 @@ class TaskFinalizer:
                     batch.messages += self._next_attempt(request, retry).messages
                 for outgoing in batch.messages:
                     (outgoing.properties.headers or {})[message.BRANCH_HEADER] = new_id()
-                await self._send_follow_ups(request, batch)
+                await self._send_follow_ups(call, batch)
             batch = self._next_attempt(request, result.value)
         elif result.state in states.PROPAGATE_STATES:
             if result.is_failure:
-                await self._ownership.confirm_failure(request)
+                await self._ownership.confirm_failure(call)
             # Send this failure before the failures of the skipped tasks, because their callers look
             # up the cause. It is sent again at the end, to mark the task as finished.
             self._add_result(batch, request, task, *_failure_details(request, result))
             own_messages = list(batch.messages)
-            await self._propagate_failure(batch, request, result)
+            await self._propagate_failure(batch, call, result)
             if batch.messages == own_messages:
                 batch.messages.clear()  # there are no follow-ups
         return batch
 
     async def _build(
-        self, function: Callable[..., OutgoingBatch], request: Request, result: TaskResult
+        self, function: Callable[..., OutgoingBatch], call: ReceivedCall, result: TaskResult
     ) -> OutgoingBatch:
         """Call a function of `follow_ups` in the task if it has paused for that, or else here."""
-        context: TaskContext | None = request.task_context
+        request = call.request
+        context = call.context
         if context is not None and context.has_paused:
             return await context.call(function)
         return request.run_in_saved_context(function, self._app, request, result)
@@ -423,19 +426,20 @@ class TaskFinalizer:
         return batch
 
     async def _send_follow_ups(
-        self, request: Request, batch: OutgoingBatch, *, has_failed: bool = False
+        self, call: ReceivedCall, batch: OutgoingBatch, *, has_failed: bool = False
     ) -> None:
         """Send follow-up messages, with their `task-sent` events."""
+        request = call.request
         if request.delivery_info["redelivered"]:  # an earlier run may have sent them already
             _mark_as_resent(batch)
         batch.messages += sent_events(self._app, batch.messages)
-        await self._send_with_retry(request, batch, request.task_context, has_failed=has_failed)
+        await self._send_with_retry(call, batch, call.context, has_failed=has_failed)
 
     async def _send_with_retry(
         self,
-        request: Request,
+        call: ReceivedCall,
         batch: OutgoingBatch,
-        context: TaskContext | None = None,
+        context: AttemptContext | None = None,
         *,
         has_failed: bool = False,
     ) -> None:
@@ -452,7 +456,7 @@ class TaskFinalizer:
         while True:
             unsent = batch.messages  # an error leaves only one chunk in the batch
             try:
-                await self._transport.send(batch, owner=self._ownership.claim_for(request))
+                await self._transport.send(batch, owner=self._ownership.claim_for(call))
             except PublishRefused as error:
                 destination = ", ".join(sorted({one.routing_key for one in batch.messages}))
                 log.warning(
@@ -465,7 +469,7 @@ class TaskFinalizer:
                 culprit = batch.unsendable
                 if has_failed and culprit is not None and is_call(culprit):
                     batch.messages = [outgoing for outgoing in unsent if outgoing is not culprit]
-                    await self._fail_unsent_errback(batch, request, culprit, error)
+                    await self._fail_unsent_errback(batch, call, culprit, error)
                 elif isinstance(error, MessageTooLarge) and (briefer := cut_results(unsent)):
                     batch.messages = briefer
                 else:
@@ -483,9 +487,10 @@ class TaskFinalizer:
                 batch.messages = [one for one in batch.messages if not _is_reply_queue_result(one)]
 
     async def _fail_unsent_errback(
-        self, batch: OutgoingBatch, request: Request, outgoing: OutgoingMessage, error: Exception
+        self, batch: OutgoingBatch, call: ReceivedCall, outgoing: OutgoingMessage, error: Exception
     ) -> None:
         """Add the failure of an errback, and of the tasks that wait for it, to `batch`."""
+        request = call.request
         accept = frozenset({str(outgoing.properties.content_type)})
         errback = message.decode(outgoing.properties, outgoing.body, accept)
         log.error(
@@ -502,28 +507,30 @@ class TaskFinalizer:
         self._add_result(
             failures, errback, None, *_failure_details(errback, failed), is_explicit=True
         )
-        await self._fail_successors(failures, request, errback, failed)
+        await self._fail_successors(failures, call, errback, failed)
         batch.messages += failures.messages
 
-    async def _submit_chord_part(self, request: Request, result: TaskResult) -> None:
+    async def _submit_chord_part(self, call: ReceivedCall, result: TaskResult) -> None:
         """Submit a header task's value to its chord. If it is the last one, send the body."""
+        request = call.request
         assert request.chord is not None
         value = result.value
         encoded = serialization.encode(value, self._app.conf.result_serializer)
         part = make_part(request, *encoded, type_headers=serialization.type_headers(value, encoded))
-        fail_body = partial(self._fail_chord_body, OutgoingBatch(), request)
+        fail_body = partial(self._fail_chord_body, OutgoingBatch(), call)
         body = request.chord
         await ChordQueue(self._transport, str(request.group)).submit(
-            OperationChannel(self._transport.channel, self._ownership.claim_for(request)),
+            OperationChannel(self._transport.channel, self._ownership.claim_for(call)),
             part,
             body,
-            partial(self._send_chord_body, request, result),
+            partial(self._send_chord_body, call, result),
             lambda reason: fail_body(signature(body, app=self._app), ChordError(reason), []),
         )
 
     async def _send_chord_body(
-        self, request: Request, result: TaskResult, header: CompleteHeader
+        self, call: ReceivedCall, result: TaskResult, header: CompleteHeader
     ) -> None:
+        request = call.request
         if (failed := header.failed_part) is not None:  # it has run on a Celery worker
             value = follow_ups.decode_part(self._app, failed)
             meta = TaskMeta(failed.headers[TASK_ID_HEADER], states.FAILURE, value)
@@ -531,40 +538,41 @@ class TaskFinalizer:
                 f"Dependency {meta.task_id} raised {printable(decoded_result(meta))!r}"
             )
             body = signature(request.chord, app=self._app)
-            await self._fail_chord_body(OutgoingBatch(), request, body, error, [])
+            await self._fail_chord_body(OutgoingBatch(), call, body, error, [])
             return
-        batch = await self._build(partial(follow_ups.build_chord_body, header), request, result)
-        await self._send_follow_ups(request, batch)
+        batch = await self._build(partial(follow_ups.build_chord_body, header), call, result)
+        await self._send_follow_ups(call, batch)
 
     async def _propagate_failure(
-        self, batch: OutgoingBatch, request: Request, result: TaskResult
+        self, batch: OutgoingBatch, call: ReceivedCall, result: TaskResult
     ) -> None:
         """Call a failed task's errbacks, and fail the rest of its chain and its chord."""
+        request = call.request
         if result.is_failure:  # as in Celery, not for a revoked task
-            await self._call_errbacks(batch, request, request.errbacks or (), result)
+            await self._call_errbacks(batch, call, request.errbacks or (), result)
         try:
-            await self._fail_successors(batch, request, request, result)
+            await self._fail_successors(batch, call, request, result)
         except Exception as error:
             if _may_pass(error, result):
                 raise
             _log_lost_follow_ups(request, error)  # the errbacks in `batch` can still be sent
 
     async def _fail_successors(
-        self, batch: OutgoingBatch, request: Request, call: Request, result: TaskResult
+        self, batch: OutgoingBatch, call: ReceivedCall, failed: Request, result: TaskResult
     ) -> None:
-        """Fail the rest of the chain and the chord of `call`, which is `request` or its errback."""
+        """Fail the rest of the chain and the chord of `failed`, the call or its errback."""
         called_errbacks: list[Any] = []
-        for next_step in reversed(call.chain or ()):
+        for next_step in reversed(failed.chain or ()):
             await self._fail_skipped_tasks(
-                batch, request, signature(next_step, app=self._app), result, called_errbacks
+                batch, call, signature(next_step, app=self._app), result, called_errbacks
             )
-        if call.chord is not None:
-            await self._fail_chord(batch, request, call.chord, call.group, result, called_errbacks)
+        if failed.chord is not None:
+            await self._fail_chord(batch, call, failed.chord, failed.group, result, called_errbacks)
 
     async def _fail_skipped_tasks(
         self,
         batch: OutgoingBatch,
-        request: Request,
+        call: ReceivedCall,
         task: Signature,
         result: TaskResult,
         called_errbacks: list[Any],
@@ -591,32 +599,33 @@ class TaskFinalizer:
                 stored = step_error_to_dict(result.value) if is_step(dropped) else error
                 self._add_result(batch, dropped, None, result.state, stored, result.traceback)
         for body, group_id in chord_memberships(task):
-            await self._fail_chord(batch, request, body, group_id, result, called_errbacks)
+            await self._fail_chord(batch, call, body, group_id, result, called_errbacks)
 
     async def _fail_chord(
         self,
         batch: OutgoingBatch,
-        request: Request,
+        call: ReceivedCall,
         body: Mapping[str, Any],
         group_id: str | None,
         result: TaskResult,
         called_errbacks: list[Any],
     ) -> None:
         """Fail a chord because a header task failed or won't run."""
+        request = call.request
         reason = result.value
         task = signature(body, app=self._app)
         # If the body is a group, its results have no link to the header, so give them the original
         # error.
         if not isinstance(reason, ChordError) and not isinstance(task, group):
             reason = ChordError(f"Dependency {request.id} raised {printable(result.value)!r}")
-        report = partial(self._fail_chord_body, batch, request, task, reason, called_errbacks)
+        report = partial(self._fail_chord_body, batch, call, task, reason, called_errbacks)
         queue = ChordQueue(self._transport, str(group_id))
         await self._transport.run_operation(lambda channel: queue.fail(channel, report))
 
     async def _fail_chord_body(
         self,
         batch: OutgoingBatch,
-        request: Request,
+        call: ReceivedCall,
         body: Signature,
         reason: BaseException,
         called_errbacks: list[Any],
@@ -625,9 +634,10 @@ class TaskFinalizer:
 
         Each errback is called only once, even if enclosing chords have it too.
         """
+        request = call.request
         failed = TaskResult(states.FAILURE, reason)
         # Send the original failure first, because callers of the body look up the cause.
-        await self._send_follow_ups(request, batch, has_failed=True)
+        await self._send_follow_ups(call, batch, has_failed=True)
         for one in final_tasks(body):
             errbacks = [errback for errback in errbacks_of(one) if errback not in called_errbacks]
             body_request = message.Request(task=one.task, id=one.id or "", root_id=request.root_id)
@@ -637,10 +647,10 @@ class TaskFinalizer:
                 details = _failure_details(body_request, revoked_result("revoked"))
                 self._add_result(batch, body_request, None, *details)
                 errbacks = []
-            await self._call_errbacks(batch, request, errbacks, failed, body_request)
+            await self._call_errbacks(batch, call, errbacks, failed, body_request)
         called_errbacks.extend(errback for one in final_tasks(body) for errback in errbacks_of(one))
-        await self._fail_skipped_tasks(batch, request, body, failed, called_errbacks)
-        await self._send_follow_ups(request, batch, has_failed=True)
+        await self._fail_skipped_tasks(batch, call, body, failed, called_errbacks)
+        await self._send_follow_ups(call, batch, has_failed=True)
 
     async def _is_revoked_body(self, body: Request) -> bool:
         with suppress(RequeueMessage):  # without an answer, the failure counts
@@ -650,7 +660,7 @@ class TaskFinalizer:
     async def _call_errbacks(
         self,
         batch: OutgoingBatch,
-        request: Request,
+        call: ReceivedCall,
         errbacks: Sequence[Any],
         result: TaskResult,
         chord_body: Request | None = None,
@@ -659,32 +669,34 @@ class TaskFinalizer:
 
         chord_body: the request that has these errbacks, if they aren't the task's own.
         """
+        request = call.request
         if errbacks or chord_body:  # the broker can't refuse a call, or the end of a chord
-            await self._ownership.confirm(request)
+            await self._ownership.confirm(call)
         for errback in errbacks:
-            call = signature(errback, app=self._app)
-            with follow_ups.logging_errback_error(call, request):
-                built = await self._call_errback(call, request, result, chord_body)
+            sig = signature(errback, app=self._app)
+            with follow_ups.logging_errback_error(sig, request):
+                built = await self._call_errback(sig, call, result, chord_body)
                 batch.queues += built.queues
                 batch.messages += built.messages
 
     async def _call_errback(
-        self, call: Signature, request: Request, result: TaskResult, chord_body: Request | None
+        self, sig: Signature, call: ReceivedCall, result: TaskResult, chord_body: Request | None
     ) -> OutgoingBatch:
-        task = self._app.tasks.find(call.task)
-        context = request.task_context
-        is_inline = task is not None and task.takes_failure(call)
+        request = call.request
+        task = self._app.tasks.find(sig.task)
+        context = call.context
+        is_inline = task is not None and task.takes_failure(sig)
         tenant = tenants.is_used() and tenants.from_headers(request.headers)
         if task is not None and is_inline and task.is_async and not tenant:
-            details = (chord_body or request, result.value, result.traceback, *call.args)
-            await call_async_errback(task, result.value, task._bind(*details, **call.kwargs))
+            details = (chord_body or request, result.value, result.traceback, *sig.args)
+            await call_async_errback(task, result.value, task._bind(*details, **sig.kwargs))
             return OutgoingBatch()
         function = partial(
-            follow_ups.call_errback, dict(call), (chord_body, result) if chord_body else None
+            follow_ups.call_errback, dict(sig), (chord_body, result) if chord_body else None
         )
         if context is not None and context.has_paused:
             with suppress(WorkerLostError):  # like a killed task's errbacks, it then runs here
-                return await self._build(function, request, result)
+                return await self._build(function, call, result)
         run: Callable[[], OutgoingBatch] = partial(
             request.run_in_saved_context, function, self._app, request, result
         )
@@ -705,6 +717,7 @@ class TaskFinalizer:
         traceback: str | None = None,
         *,
         ends_attempt: bool = False,
+        delivery_id: str = "",
         is_retried_in_place: bool = False,
         runtime_s: float | None = None,
         is_explicit: bool = False,
@@ -753,8 +766,8 @@ class TaskFinalizer:
         if is_retried_in_place and not is_branch:
             run_headers[RETRIED_ATTEMPT_HEADER] = attempt_number(request)
         attempt = attempt_number(request) if ends_attempt and not is_branch else None
-        if ends_attempt and request._resumable_id:
-            run_headers[DELIVERY_HEADER] = request._resumable_id
+        if ends_attempt and delivery_id:
+            run_headers[DELIVERY_HEADER] = delivery_id
         try:
             outgoing = state_message(
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers

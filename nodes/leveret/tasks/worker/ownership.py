@@ -21,6 +21,7 @@ from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import Operation
 from leveret.tasks.protocol.message import Request
 
+from .attempt import ReceivedCall
 from .batched_lookup import cancel_on_interruption
 from .receipt import OwnershipScheme, Receipt
 from .timing import UNCHECKED_S
@@ -52,88 +53,93 @@ class TaskOwnership:
             return self._fallback.call_name(request, delivery)
         return self.scheme(delivery).call_name(request, delivery)
 
-    def record_delivery(self, request: Request, delivery: Message, *, can_run: bool) -> None:
-        """Give a request its receipt. A worker that can't run a task never takes it over."""
+    def make_receipt(self, delivery: Message, *, can_run: bool) -> Receipt:
+        """Return a new delivery's receipt. A worker that can't run a task never takes it over."""
         until = self._now() + UNCHECKED_S if can_run else inf
-        request._receipt = Receipt(
-            delivery,
-            self._core.interrupted,
-            until,
-            must_confirm_failure=can_run,
-        )
+        return Receipt(delivery, self._core.interrupted, until, must_confirm_failure=can_run)
 
-    def make_permanent(self, request: Request) -> None:
+    async def has_finished(self, call: ReceivedCall) -> bool:
+        """Return whether a call that hasn't started here has finished. Wait while it is running."""
+        assert call.receipt is not None
+        return await self.scheme(call.receipt.delivery).has_finished(call.request, call.receipt)
+
+    def make_permanent(self, call: ReceivedCall) -> None:
         """Stop checking an attempt, because the broker has confirmed its early acknowledgement."""
-        request._receipt = None
+        call.receipt = None
 
     def expect_early_ack(
-        self, request: Request, answer: Callable[[], Awaitable[bool | None]]
+        self, call: ReceivedCall, answer: Callable[[], Awaitable[bool | None]]
     ) -> None:
         """Record that a task starts without waiting for the `answer` to its acknowledgement."""
-        request._receipt.early_ack = answer
-        request._receipt.may_be_acknowledged = True
+        assert call.receipt is not None
+        call.receipt.early_ack = answer
+        call.receipt.may_be_acknowledged = True
 
-    async def finish_early_ack(self, request: Request) -> None:
+    async def finish_early_ack(self, call: ReceivedCall) -> None:
         """Wait for the acknowledgement of a task that has run without waiting for it."""
-        receipt: Receipt | None = request._receipt
+        receipt = call.receipt
         if receipt is None or (answer := receipt.early_ack) is None:
             return
         receipt.early_ack = None
         if took_effect := await answer():
-            self.make_permanent(request)
+            self.make_permanent(call)
             return
         receipt.may_be_acknowledged = took_effect is None
         with suppress(ClientError):  # a former owner must not make others skip the task
-            await self.confirm(request)
-            await self.scheme(receipt.delivery).on_acknowledged(request, is_sent=False)
+            await self.confirm(call)
+            await self.scheme(receipt.delivery).on_acknowledged(call.request, is_sent=False)
 
-    def is_interrupted(self, request: Request) -> bool:
+    def is_interrupted(self, call: ReceivedCall) -> bool:
         """Return whether the worker has lost the channel on which it got an attempt."""
-        receipt: Receipt | None = request._receipt
+        receipt = call.receipt
         return receipt is not None and receipt.is_interrupted
 
-    def claim_for(self, request: Request, *, for_failure: bool = False) -> Owner | None:
+    def claim_for(self, call: ReceivedCall, *, for_failure: bool = False) -> Owner | None:
         """Return the `owner` for what an attempt publishes now."""
-        receipt: Receipt | None = request._receipt
+        receipt = call.receipt
         if receipt is None:
             return None
         needs_check = receipt.needs_check(self._now(), for_failure=for_failure)
-        return self.scheme(receipt.delivery).claim_for(request, receipt, needs_check=needs_check)
+        return self.scheme(receipt.delivery).claim_for(
+            call.request, receipt, needs_check=needs_check
+        )
 
-    def is_in_doubt(self, request: Request) -> bool:
+    def is_in_doubt(self, call: ReceivedCall) -> bool:
         """Return whether only the broker knows who owns an attempt. Any thread may call this."""
-        receipt: Receipt | None = request._receipt
+        receipt = call.receipt
         return receipt is not None and (
             self._now() >= receipt.unchecked_until or receipt.is_interrupted
         )
 
-    async def confirm(self, request: Request, *, for_failure: bool = False) -> None:
+    async def confirm(self, call: ReceivedCall, *, for_failure: bool = False) -> None:
         """Check the ownership before an effect that isn't a publish.
 
         Raises:
             OwnershipLost: another worker has taken over.
         """
-        receipt: Receipt | None = request._receipt
+        receipt = call.receipt
         if receipt is not None:
             needs_check = receipt.needs_check(self._now(), for_failure=for_failure)
-            await self.scheme(receipt.delivery).confirm(request, receipt, needs_check=needs_check)
+            await self.scheme(receipt.delivery).confirm(
+                call.request, receipt, needs_check=needs_check
+            )
 
-    async def confirm_failure(self, request: Request) -> None:
+    async def confirm_failure(self, call: ReceivedCall) -> None:
         """Check the ownership once before a failure has effects, however short the attempt was.
 
         Raises:
             OwnershipLost: another worker has taken over.
         """
-        if not self.is_in_doubt(request):  # otherwise each effect has a check of its own
-            await self.confirm(request, for_failure=True)
-            self.on_failure_confirmed(request)
+        if not self.is_in_doubt(call):  # otherwise each effect has a check of its own
+            await self.confirm(call, for_failure=True)
+            self.on_failure_confirmed(call)
 
-    def on_failure_confirmed(self, request: Request) -> None:
+    def on_failure_confirmed(self, call: ReceivedCall) -> None:
         """Record that the broker has granted a claim that was made `for_failure`."""
-        if request._receipt is not None:
-            request._receipt.must_confirm_failure = False
+        if call.receipt is not None:
+            call.receipt.must_confirm_failure = False
 
-    async def run_as_owner(self, request: Request, operation: Operation[None]) -> None:
+    async def run_as_owner(self, call: ReceivedCall, operation: Operation[None]) -> None:
         """Run an operation that may be repeated. Check the ownership again after a reconnect.
 
         Raises:
@@ -141,6 +147,6 @@ class TaskOwnership:
         """
         while True:
             with cancel_on_interruption(self._transport):
-                await self.confirm(request)
+                await self.confirm(call)
                 await self._transport.run_operation(operation)
                 return

@@ -71,11 +71,11 @@ class ProgressReporter:
             meta = exception_to_dict(meta)
         # Serialize it now, because the task may change it later.
         messages = self._finalizer.state_messages(
-            request, self._attempt.task, state, meta, is_explicit=state != states.STARTED
+            self._attempt, state, meta, is_explicit=state != states.STARTED
         )
         if state in states.PROPAGATE_STATES:
             # Only the first final state is kept, so this one would hide the task's real result.
-            request.failure = state, meta
+            self._attempt.reported_failure = state, meta
             return
         if state == states.SUCCESS and not self._attempt.claim.commit(has_ended=False):
             return
@@ -98,7 +98,7 @@ class ProgressReporter:
         )
         with suppress(Exception):  # a serializer may raise anything; a node stores the state then
             self._unsent += self._finalizer.state_messages(
-                self._attempt.request, self._attempt.task, states.REVOKED, error, is_explicit=False
+                self._attempt, states.REVOKED, error, is_explicit=False
             )
         self._send_soon()
         self._is_closed = True
@@ -119,7 +119,7 @@ class ProgressReporter:
         while (unsent := self._unsent) and not self._attempt.is_taken_over:
             messages = [unsent.popleft() for _ in range(len(unsent))]
             try:
-                await self._finalizer.send_states(self._attempt.request, messages)
+                await self._finalizer.send_states(self._attempt, messages)
             except OwnershipLost:
                 self._worker.tell(TakenOver(self._attempt))
         self._sent = None

@@ -40,7 +40,7 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.task import Task
 
 from . import abandoned
-from .attempt import Attempt, Ending, revoked_result, task_label
+from .attempt import Attempt, Ending, ReceivedCall, revoked_result, task_label
 from .conditions.unique_key import UniqueKeyManager
 from .decisions import (
     Settlement,
@@ -122,7 +122,7 @@ class ResultReporter:
         unread.delivery_info = {"queue": queue, **route}
         result = TaskResult(states.FAILURE, error)
         try:
-            is_kept = await self._failed_calls.keep(unread, result, delivery)
+            is_kept = await self._failed_calls.keep(ReceivedCall(None, unread, delivery), result)
         except ClientError as reason:
             log.warning("could not keep a failed call, so it returns to its queue: %s", reason)
             with suppress(RequeueMessage):
@@ -130,29 +130,31 @@ class ResultReporter:
             await delivery.release()
             return
         try:
-            await self._unique_keys.release(unread.copy(headers=dict(headers)))
+            with_key = unread.copy(headers=dict(headers))
+            await self._unique_keys.release(ReceivedCall(None, with_key, delivery))
             await self._finalizer.report_unreadable(delivery.properties, error)
         except (ClientError, TypeError, ValueError) as reason:  # its headers are untrusted
             log.warning("could not tell a caller that its task has failed: %s", reason)
         await self._failed_calls.remove_original(queue, delivery, is_kept=is_kept)
 
-    async def handle_unknown_task(self, request: Request, delivery: Message) -> None:
+    async def handle_unknown_task(self, call: ReceivedCall, delivery: Message) -> None:
         """Pass on the call of a task that isn't registered here, or fail it.
 
         Raises:
             RequeueMessage: neither is possible now.
         """
         try:
-            await self._pass_on_or_fail(request, delivery)
+            await self._pass_on_or_fail(call, delivery)
         except ClientError as error:
-            log.warning("could not report the end of task %s: %s", task_label(request), error)
+            log.warning("could not report the end of task %s: %s", task_label(call.request), error)
             await self._worker.held_messages.requeue_after(error, REQUEUE_DELAY_S)
 
-    async def _pass_on_or_fail(self, request: Request, delivery: Message) -> None:
+    async def _pass_on_or_fail(self, call: ReceivedCall, delivery: Message) -> None:
+        request = call.request
         is_expired = request.expires is not None and request.expires <= clock.now()
         if is_expired or await self._worker.is_revoked(request, delivery):
             revoked = revoked_result(REASON_EXPIRED if is_expired else "revoked")
-            await self._report_result(None, request, revoked)
+            await self._report_result(call, revoked)
             await self._settle(request, delivery, Settlement.ACK, revoked)
             return
         failed = TaskResult(states.FAILURE, NotRegistered(request.task))
@@ -173,9 +175,9 @@ class ResultReporter:
             "task %s is not registered in this worker: add its module to the app's include=[…]",
             task_label(request),
         )
-        is_kept = await self._failed_calls.keep(request, failed, delivery)
-        await self._unique_keys.release(request)
-        await self._finalizer.finalize(request, None, failed, is_rejected=True)
+        is_kept = await self._failed_calls.keep(call, failed)
+        await self._unique_keys.release(call)
+        await self._finalizer.finalize(call, failed, is_rejected=True)
         queue = request.delivery_info["queue"]
         await self._failed_calls.remove_original(queue, delivery, is_kept=is_kept)
 
@@ -211,12 +213,7 @@ class ResultReporter:
                 await self._wait_for_function(request)  # the next attempt must not overlap it
         try:
             result = await self._report_result(
-                task,
-                request,
-                result,
-                attempt,
-                ending=ending,
-                is_rejected=settlement is Settlement.REJECT,
+                attempt, result, ending=ending, is_rejected=settlement is Settlement.REJECT
             )
         except OwnershipLost:
             self._worker.tell(TakenOver(attempt))
@@ -234,7 +231,7 @@ class ResultReporter:
             settlement = Settlement.REQUEUE
         finally:
             if not attempt.facts.acks_late:
-                await self._ownership.finish_early_ack(request)
+                await self._ownership.finish_early_ack(attempt)
         if ending.is_retried_in_place:
             return ending
         if task.ordered_by and abandoned.is_running(request):  # settling starts the next call
@@ -279,10 +276,8 @@ class ResultReporter:
 
     async def _report_result(
         self,
-        task: Task[..., Any, Any] | None,
-        request: Request,
+        call: ReceivedCall,
         result: TaskResult,
-        attempt: Attempt | None = None,
         *,
         ending: Ending | None = None,
         is_rejected: bool = False,
@@ -295,23 +290,22 @@ class ResultReporter:
             ClientError: the broker didn't accept the messages.
             RequeueMessage: the worker began to shut down first.
         """
-        delivery = None if attempt is None else attempt.delivery
+        task = call.task
+        request = call.request
         is_success = result.state == states.SUCCESS
         if not is_success:
             trace.log_result(request, task, result)
-        if self._ownership.is_interrupted(request):
-            await self._ownership.confirm(request)  # before monitors hear of the result
+        if self._ownership.is_interrupted(call):
+            await self._ownership.confirm(call)  # before monitors hear of the result
         if result.state == states.FAILURE:  # first, because a stored result ends redeliveries
-            await self._failed_calls.keep(
-                request, result, delivery, has_run=True, is_rejected=is_rejected
-            )
-            await self._ownership.confirm_failure(request)  # free if the call was kept
+            await self._failed_calls.keep(call, result, has_run=True, is_rejected=is_rejected)
+            await self._ownership.confirm_failure(call)  # free if the call was kept
         if KEY_HEADER in request.headers:  # release the key first, so the caller can call again
-            await self._unique_keys.on_result(request, result)
+            await self._unique_keys.on_result(call, result)
         if result.state == states.REVOKED:
             is_expired = result.value.args == (REASON_EXPIRED,)
             is_terminated = result.value.args == (REASON_TERMINATED,)
-            signum = None if attempt is None else attempt.terminate_signal
+            signum = call.terminate_signal if isinstance(call, Attempt) else None
             named = (one for one in signal.Signals if one == signum)  # handlers read its name
             signum = next(named, signum) if is_terminated else None
             details = {"terminated": is_terminated, "signum": signum, "expired": is_expired}
@@ -319,11 +313,9 @@ class ResultReporter:
         if not is_success:
             self._worker.events.task_finished(request, result)
         failure = await self._finalizer.finalize(
-            request,
-            task,
+            call,
             result,
             is_rejected=is_rejected,
-            attempt=attempt,
             ending=ending,
             on_success=self._announce_success if is_success else None,
         )
@@ -337,7 +329,7 @@ class ResultReporter:
             await thread_pool.run_sync_in_thread(
                 partial(report_late_failure, task, request, failure)
             )
-        return await self._report_result(task, request, failure, attempt, is_rejected=is_rejected)
+        return await self._report_result(call, failure, is_rejected=is_rejected)
 
     def _announce_success(self, request: Request, task: Any, result: TaskResult) -> None:
         trace.log_result(request, task, result)
@@ -358,7 +350,7 @@ class ResultReporter:
             else:
                 error = WorkerLostError(f"Worker exited prematurely: {exit_reason}")
                 result = await fail_abandoned_task(task, request, error)
-            await self._report_result(task, request, result)
+            await self._report_result(ReceivedCall(task, request, None), result)
         except Exception:
             log.exception(
                 "a process died while it was running a task. The worker could not report the "

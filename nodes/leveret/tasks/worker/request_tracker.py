@@ -104,7 +104,7 @@ class RequestTracker:
 
     def delivery_ids(self, id_: str) -> list[str]:
         """Return the delivery IDs of the attempts with this task ID."""
-        return [one.request._resumable_id for one in self._attempts.get(id_, ())]
+        return [one.delivery_id for one in self._attempts.get(id_, ())]
 
     def find(self, id_: str) -> Attempt | None:
         """Return the oldest attempt with this task ID that waits or runs."""

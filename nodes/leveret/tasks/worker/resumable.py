@@ -72,7 +72,7 @@ class OwnershipByMessage(OwnershipScheme):
         may_be_copy = is_resent or lowlevel.is_shared(delivery)
 
         def is_same_call(delivery_id: object) -> bool:
-            if delivery_id == request._resumable_id:
+            if delivery_id == lowlevel.delivery_id(delivery):
                 return True
             # Two messages share only their task ID, and a program may have reused that.
             return may_be_copy and is_generated_id(request.id)

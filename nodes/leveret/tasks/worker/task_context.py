@@ -29,10 +29,10 @@ from leveret.tasks.runtime.termination import is_shielded, take_stop
 from . import follow_ups
 
 
-class TaskContext:
-    """The worker's end of the exchange with one attempt.
+class AttemptContext:
+    """The worker's end of the exchange with one attempt. In this process, it is the `TaskContext`.
 
-    prepare: returns the follow-ups of a result. It may use `call`.
+    prepare: returns the follow-ups of a result. It may use `call`. A batch has none.
     commit: the attempt's method.
     is_interrupted: whether the pool itself interrupts a terminated `def` function.
     """
@@ -40,19 +40,15 @@ class TaskContext:
     has_paused = False
     is_closed = False
     is_running = False
-    """Whether the task's function is running in this process, perhaps after the attempt's end."""
     is_in_doubt = False
-    """Whether the outcome's hooks run although the worker may have missed a cancel."""
     is_revoked = False
     is_terminated = False
     is_stop_due = False
-    """Whether the function must not begin, because a terminate came during the hooks before it."""
     deadline_s = float("inf")
-    """When the code that a terminate spares must have ended, on the clock `time.monotonic`."""
 
     def __init__(
         self,
-        prepare: Callable[[TaskResult], Awaitable[OutgoingBatch]],
+        prepare: Callable[[TaskResult], Awaitable[OutgoingBatch]] | None,
         nursery: trio.Nursery,
         trio_token: trio.lowlevel.TrioToken,
         *,
@@ -140,6 +136,7 @@ class TaskContext:
         if self.is_closed:
             return None
         if not self.has_paused:
+            assert self._prepare is not None
             self._state = reply.state
             self.has_paused = True
             self._done = trio.Event()
@@ -174,8 +171,7 @@ class TaskContext:
             self._calls.close()
             self._replies.close()
         self.is_closed = True
-        vars(self).pop("_prepare", None)  # breaks a reference cycle with the attempt
-        self._commit = None
+        self._prepare = self._commit = None  # breaks a reference cycle with the attempt
 
     async def take_prepared(self, result: TaskResult) -> OutgoingBatch | None:
         """Return or raise what `prepare` did, unless the task has then ended in another state."""

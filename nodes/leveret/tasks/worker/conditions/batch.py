@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import trio
 from msgspec.structs import replace
@@ -28,7 +28,7 @@ from leveret.tasks.worker.claim import Resource
 from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.pools.thread_pool import ThreadPool
 from leveret.tasks.worker.stalls import STALL_MAX_S
-from leveret.tasks.worker.task_context import TaskContext
+from leveret.tasks.worker.task_context import AttemptContext
 from leveret.tasks.worker.worker_state import WorkerState
 
 from .start import Proceed, Start
@@ -245,15 +245,15 @@ class Batcher:
             ignore_result=True,
             _batch_calls=[(attempt.request.args, attempt.request.kwargs) for attempt in attempts],
         )
-        request.task_context = TaskContext(
-            cast("Any", None),  # a batch has no follow-ups
+        context = request.task_context = AttemptContext(
+            None,
             self._nursery,
             trio.lowlevel.current_trio_token(),
             commit=bool,
             is_interrupted=self._worker.pools.interrupts_functions,
         )
         for attempt in attempts:
-            attempt.request.task_context = request.task_context
+            attempt.attach(context)
 
         async def on_start(pid: int) -> None:
             for call in calls:
@@ -267,6 +267,7 @@ class Batcher:
             result = await self._worker.pools.run(
                 task,
                 request,
+                context,
                 limits,
                 terminate_signal=terminate_signal,
                 on_start=on_start,

@@ -21,7 +21,7 @@ from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.ownership import TaskOwnership
 from leveret.tasks.worker.pools import TimeLimits, thread_pool
 from leveret.tasks.worker.request import finish_request_hooks, start_request_hooks
-from leveret.tasks.worker.task_context import TaskContext
+from leveret.tasks.worker.task_context import AttemptContext
 from leveret.tasks.worker.worker_state import WorkerState
 
 from .start import Start
@@ -63,13 +63,14 @@ class SlotRunner:
         task = attempt.task
         request = attempt.request
         request.report_state = start.progress.report
-        request.task_context = TaskContext(
+        context = AttemptContext(
             partial(self._prepare_follow_ups, start),
             self._nursery,
             self._trio_token,
             commit=attempt.commit,
             is_interrupted=self._worker.pools.interrupts_functions,
         )
+        attempt.attach(context)
         limits, in_child = start.choose_pool()
         if limits != request.timelimit:
             request._add_time_limits(*limits)
@@ -99,16 +100,16 @@ class SlotRunner:
             for step in start.last_steps:
                 await step(request)
             result = await self._run_in_pool(
-                start, limits, in_child=in_child, reports_start=reports_start
+                start, context, limits, in_child=in_child, reports_start=reports_start
             )
         finally:
             if start.slots is not None:
                 start.slots.release()
         # A mere result needn't wait for the disk.
         if not attempt.facts.acks_late and (
-            not is_plain_success(request, result) or self._ownership.is_in_doubt(request)
+            not is_plain_success(request, result) or self._ownership.is_in_doubt(attempt)
         ):
-            await self._ownership.finish_early_ack(request)
+            await self._ownership.finish_early_ack(attempt)
         return result
 
     def _run_in_thread(self, attempt: Attempt) -> TaskResult:
@@ -116,7 +117,7 @@ class SlotRunner:
         _start(attempt, in_child=False)
         result = run_task(attempt.task, request)
         if request.direct_reply_to is not None:
-            self._finalizer.reply_from_thread(request, attempt.task, result, attempt.claim)
+            self._finalizer.reply_from_thread(attempt, result)
         return result
 
     def _may_defer_wakeup(self, attempt: Attempt) -> bool:
@@ -136,12 +137,18 @@ class SlotRunner:
             return OutgoingBatch()
         attempt.committed_result = result
         if request.chord or (request.chain and result.is_failure):  # this may publish messages
-            await self._ownership.finish_early_ack(request)
+            await self._ownership.finish_early_ack(attempt)
             await start.progress.flush()
-        return await self._finalizer.prepare_follow_ups(request, attempt.task, result)
+        return await self._finalizer.prepare_follow_ups(attempt, result)
 
     async def _run_in_pool(
-        self, start: Start, limits: TimeLimits, *, in_child: bool, reports_start: bool
+        self,
+        start: Start,
+        context: AttemptContext,
+        limits: TimeLimits,
+        *,
+        in_child: bool,
+        reports_start: bool,
     ) -> TaskResult:
         """Run a task that holds a slot, and report its start."""
         attempt = start.attempt
@@ -168,7 +175,7 @@ class SlotRunner:
                         is_urgent=False,
                         spare_prefetch=0 if is_awaited else self._worker.prefetch.spare_count,
                     )
-                    self._ownership.expect_early_ack(request, answer)
+                    self._ownership.expect_early_ack(attempt, answer)
             claim.record_process(pid)
             if reports_start:
                 start.report(pid)
@@ -183,6 +190,7 @@ class SlotRunner:
         result = await self._worker.pools.run(
             task,
             request,
+            context,
             limits,
             terminate_signal=lambda: attempt.terminate_signal,
             on_start=on_start,
@@ -206,7 +214,7 @@ class SlotRunner:
         may_start = await answer()
         if may_start is None and not attempt.facts.starts_after_confirm:
             # Nobody has asked for at most once, so repeat the task rather than lose it.
-            self._ownership.expect_early_ack(attempt.request, answer)
+            self._ownership.expect_early_ack(attempt, answer)
             return
         if may_start is None:
             log.warning(
@@ -218,7 +226,7 @@ class SlotRunner:
             )
         if not may_start:
             raise RequeueMessage
-        self._ownership.make_permanent(attempt.request)
+        self._ownership.make_permanent(attempt)
 
 
 def _start(attempt: Attempt, *, in_child: bool) -> None:

@@ -41,7 +41,7 @@ from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.worker import abandoned
-from leveret.tasks.worker.attempt import Attempt
+from leveret.tasks.worker.attempt import Attempt, ReceivedCall
 from leveret.tasks.worker.batched_lookup import cancel_on_interruption, lookup_channel
 from leveret.tasks.worker.delays import postpone
 from leveret.tasks.worker.held_messages import RequeueMessage
@@ -155,11 +155,11 @@ class UniqueKeyManager:
                 has_late_marker = not await self._transport.channel.purge_queue(key)
             # A call that is acknowledged early isn't redelivered if this worker dies.
             ttl_ms = _key_ttl_ms(request) if acks_late else RENEWED_KEY_TTL_MS
-            await self._mark(request, ttl_ms)
+            await self._mark(attempt, ttl_ms)
             # Only the program's own `unique_for` may free a key while its task runs.
             if not acks_late or ttl_ms == DEFAULT_TTL_S * 1000:
                 renew = partial(self._renew_periodically, has_late_marker=has_late_marker)
-                self._background.start_soon(renew, request, ttl_ms, renewal)
+                self._background.start_soon(renew, attempt, ttl_ms, renewal)
         except ClientError as error:
             log.warning(
                 "could not check whether task %s is a duplicate, so the task goes back to its "
@@ -267,21 +267,23 @@ class UniqueKeyManager:
         # Without the header, no retry or replacement touches the key, which a newer call may hold.
         del request.headers[KEY_HEADER]
 
-    async def _mark(self, request: Request, ttl_ms: int, place: CallPlace | None = None) -> None:
+    async def _mark(self, call: ReceivedCall, ttl_ms: int, place: CallPlace | None = None) -> None:
+        request = call.request
         key = str(request.headers[KEY_HEADER])
         place = place or _place_of(request)
         marker = marker_batch(key, request.id, ttl_ms, place, has_result=not is_step(request))
-        await self._transport.send(marker, owner=self._ownership.claim_for(request))
+        await self._transport.send(marker, owner=self._ownership.claim_for(call))
 
     async def _renew_periodically(
-        self, request: Request, ttl_ms: int, scope: trio.CancelScope, *, has_late_marker: bool
+        self, call: ReceivedCall, ttl_ms: int, scope: trio.CancelScope, *, has_late_marker: bool
     ) -> None:
+        request = call.request
         key = str(request.headers[KEY_HEADER])
         with scope:
             if has_late_marker:
                 await trio.sleep(LATE_MARKER_DELAY_S)
                 with suppress(ClientError):  # then the key lasts for `unique_for` after a crash
-                    await self._mark(request, ttl_ms)
+                    await self._mark(call, ttl_ms)
                     await self._transport.run_operation(
                         lambda channel: remove_late_marker(channel, key, request.id, ttl_ms)
                     )
@@ -289,7 +291,7 @@ class UniqueKeyManager:
                 with cancel_on_interruption(self._transport):  # the marker may expire meanwhile
                     await trio.sleep(ttl_ms / 3000)
                 try:
-                    await self._mark(request, ttl_ms)
+                    await self._mark(call, ttl_ms)
                 except ClientError as error:
                     log.info(
                         "could not renew the lock of the unique task %s; trying again. Reason: %s",
@@ -297,27 +299,28 @@ class UniqueKeyManager:
                         error,
                     )
 
-    async def on_result(self, request: Request, result: TaskResult) -> None:
+    async def on_result(self, call: ReceivedCall, result: TaskResult) -> None:
         """Release a task's key, or keep it for a retry, a requeue or a replacement."""
-        if result.state == REPLACED and inherits_key(self._app, request, result.value.sig):
-            await self._keep_for_next_message(request, 0.0, may_move=True)
+        if result.state == REPLACED and inherits_key(self._app, call.request, result.value.sig):
+            await self._keep_for_next_message(call, 0.0, may_move=True)
         elif result.state == states.RETRY:
             eta = getattr(result.value.sig, "eta", None)  # a task may raise `Retry` itself
             delay_s = 0.0 if eta is None else (eta - clock.now()).total_seconds()
             options = result.value.options
             may_move = bool(options.get("queue") or options.get("exchange"))
-            await self._keep_for_next_message(request, delay_s, may_move=may_move)
+            await self._keep_for_next_message(call, delay_s, may_move=may_move)
         elif not (result.state == states.REJECTED and result.value.requeue):
-            await self.release(request)
+            await self.release(call)
 
     async def _keep_for_next_message(
-        self, request: Request, delay_s: float, *, may_move: bool
+        self, call: ReceivedCall, delay_s: float, *, may_move: bool
     ) -> None:
+        request = call.request
         ttl_ms = _key_ttl_ms(request) + max(int(delay_s * 1000), 0)
         try:
             if may_move:  # the present markers name the present queue
-                await self._remove_markers(request)
-            await self._mark(request, ttl_ms, CallPlace(ANY_QUEUE) if may_move else None)
+                await self._remove_markers(call)
+            await self._mark(call, ttl_ms, CallPlace(ANY_QUEUE) if may_move else None)
         except ClientError as error:
             log.info(
                 "a duplicate of task %s might run, because the worker could not renew the "
@@ -326,26 +329,27 @@ class UniqueKeyManager:
                 error,
             )
 
-    async def _remove_markers(self, request: Request) -> None:
-        await self._ownership.confirm(request)
-        await self._transport.channel.purge_queue(str(request.headers[KEY_HEADER]))
+    async def _remove_markers(self, call: ReceivedCall) -> None:
+        await self._ownership.confirm(call)
+        await self._transport.channel.purge_queue(str(call.request.headers[KEY_HEADER]))
 
-    async def release(self, request: Request) -> None:
+    async def release(self, call: ReceivedCall) -> None:
         """Release a task's key, if it has one, as soon as its function isn't running.
 
         Raises:
             OwnershipLost: another worker runs the task, and so holds the key.
         """
+        request = call.request
         if KEY_HEADER not in request.headers:
             return
         key = str(request.headers[KEY_HEADER])
         try:
             if abandoned.is_running(request):
-                await self._remove_markers(request)
+                await self._remove_markers(call)
                 self._background.start_soon(self._release_after_return, request, key)
             else:
                 await self._ownership.run_as_owner(
-                    request, lambda channel: release_key(channel, key, request.id)
+                    call, lambda channel: release_key(channel, key, request.id)
                 )
                 self._wake_line(key)
         except OwnershipLost:

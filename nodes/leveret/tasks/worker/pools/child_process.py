@@ -37,8 +37,7 @@ from leveret.tasks.execution.runner import (
     run_with_time_limits,
 )
 from leveret.tasks.execution.step_errors import PickledByState, is_step
-from leveret.tasks.protocol.message import CustomEvent, Request
-from leveret.tasks.runtime.batches import ItemOutcome
+from leveret.tasks.protocol.message import CustomEvent, ItemOutcome, Request
 from leveret.tasks.runtime.termination import is_shielded, take_stop
 from leveret.tasks.support import hooks
 from leveret.tasks.worker import follow_ups
@@ -215,6 +214,7 @@ class _TaskLoop:
 
     build_next_attempt = staticmethod(follow_ups.build_next_attempt)
 
+    is_running = False
     is_revoked = False  # only the worker knows
     deadline_s = 0.0  # a time limit never waits, and the worker enforces that of a terminate
 

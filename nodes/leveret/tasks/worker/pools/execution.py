@@ -42,6 +42,7 @@ from leveret.tasks.runtime.termination import stop_delay_s
 from leveret.tasks.support import gevent_loop
 from leveret.tasks.task import Task
 from leveret.tasks.worker.autoscale import CONCURRENCY_MAX
+from leveret.tasks.worker.task_context import AttemptContext
 
 from . import greenlets, thread_pool
 from .processes import OnStart, ProcessPool, TimeLimits
@@ -238,6 +239,7 @@ class ExecutionPools:
         self,
         task: Task[..., Any, Any],
         request: Request,
+        context: AttemptContext,
         limits: TimeLimits,
         *,
         terminate_signal: Callable[[], int | None],
@@ -257,7 +259,7 @@ class ExecutionPools:
         """
         if self._processes is not None and in_child:
             result = await self._processes.run(
-                request, limits, terminate_signal, on_start, before_call
+                request, context, limits, terminate_signal, on_start, before_call
             )
             if requeue_if_lost and isinstance(result, WorkerLostError):
                 return TaskResult(states.REJECTED, Reject(result, requeue=True))
@@ -268,7 +270,7 @@ class ExecutionPools:
             )
         await on_start(os.getpid())
         if limits[0]:
-            request.task_context.deadline_s = time.monotonic() + limits[0]
+            context.deadline_s = time.monotonic() + limits[0]
         if task.is_async:
             return await run_with_time_limits(task, request, limits, before_call)
 
@@ -278,7 +280,7 @@ class ExecutionPools:
 
         if self._run_function is not None:
             with trio.move_on_after(limits[0] or float("inf")):
-                return await self._run_function(call, partial(stop_delay_s, request.task_context))
+                return await self._run_function(call, partial(stop_delay_s, context))
         elif in_time := await self._run_in_thread(call, limits):
             return in_time
         return await fail_abandoned_task(task, request, TimeLimitExceeded(limits[0]))

@@ -30,6 +30,7 @@ from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.termination import time_left_s
 from leveret.tasks.worker.log_file import LogFile
+from leveret.tasks.worker.task_context import AttemptContext
 
 from .child_pipe import ChildPipe
 from .child_process import (
@@ -102,7 +103,9 @@ class _ChildProcess:
         self.stop_deadline = NO_DEADLINE
         """When a forced stop ends the extra time of a terminated task."""
 
-    async def receive_reply(self, request: Request | None = None) -> Any:
+    async def receive_reply(
+        self, request: Request | None = None, context: AttemptContext | None = None
+    ) -> Any:
         """Handle the child's log records, states and commits, and return its next other message.
 
         Raises:
@@ -112,8 +115,8 @@ class _ChildProcess:
             kind, payload = await self.pipe.receive_async()
             if kind == LOG_MESSAGE:
                 logging.getLogger(payload.name).handle(payload)
-            elif kind == COMMIT_MESSAGE and request is not None:
-                answer = request.task_context.commit(), request.task_context.is_in_doubt
+            elif kind == COMMIT_MESSAGE and context is not None:
+                answer = context.commit(), context.is_in_doubt
                 await self.pipe.send_async(pickle.dumps(answer))
             elif kind == FINISHING_MESSAGE and request is not None:
                 continue  # a task's thread has taken our answer in the pipe for a terminate
@@ -122,13 +125,15 @@ class _ChildProcess:
             elif request is not None and request.report_state is not None:
                 request.report_state(*payload)
 
-    async def wait_for_result(self, request: Request, limits: TimeLimits) -> TaskResult | None:
+    async def wait_for_result(
+        self, request: Request, context: AttemptContext, limits: TimeLimits
+    ) -> TaskResult | None:
         """Return the result of the running task, or None at its hard time limit.
 
         Raises:
             EOFError, OSError: the child has died.
         """
-        receive = partial(self.receive_reply, request)
+        receive = partial(self.receive_reply, request, context)
         hard, soft = limits
         if hard is None and soft is None:
             reply = await receive()
@@ -154,7 +159,7 @@ class _ChildProcess:
                     self.task_count += 1
                     return result
             # The task has paused. Waiting for the broker doesn't count towards its time limit.
-            call = await request.task_context.next_call(answer)
+            call = await context.next_call(answer)
             with trio.move_on_after(float("inf") if hard is None else hard) as scope:
                 await self.pipe.send_async(pickle.dumps(call or False))
                 reply = await receive()
@@ -166,7 +171,7 @@ class _ChildProcess:
         if self.process.pid and self.process.is_alive():
             os.kill(self.process.pid, number)
 
-    async def terminate(self, number: int, request: Request) -> None:
+    async def terminate(self, number: int, context: AttemptContext) -> None:
         """Send a signal that should end the running task, and wait for that if it asks for time."""
         scope = trio.move_on_after(TERMINATE_TIMEOUT_S, shield=True)
         with scope, suppress(EOFError, OSError):
@@ -175,7 +180,7 @@ class _ChildProcess:
             kind, _ = await self.receive_reply()
             if kind == FINISHING_MESSAGE:
                 scope.deadline = float("inf")
-                while left_s := min(time_left_s(request.task_context), self.stop_deadline.wait_s):
+                while left_s := min(time_left_s(context), self.stop_deadline.wait_s):
                     with trio.move_on_after(min(left_s, KILL_POLL_INTERVAL_S)):
                         await self.receive_reply()
                         return
@@ -267,6 +272,7 @@ class ProcessPool:
     async def run(
         self,
         request: Request,
+        context: AttemptContext,
         limits: TimeLimits,
         terminate_signal: Callable[[], int | None],
         on_start: OnStart,
@@ -293,18 +299,18 @@ class ProcessPool:
                 is_untouched = False
                 sent_at = time.monotonic()
                 if limits[0]:
-                    request.task_context.deadline_s = sent_at + limits[0]
+                    context.deadline_s = sent_at + limits[0]
                 message = request.to_values(), limits[1], sent_at
                 await child.pipe.send_async(pickle.dumps(message))
                 has_started = True
-                result = await child.wait_for_result(request, limits)
+                result = await child.wait_for_result(request, context, limits)
             except (EOFError, OSError):
                 if was_idle and not has_started:
                     continue  # the child died while it was idle, so the task isn't to blame
                 return child.worker_lost_error()
             except trio.Cancelled:
                 if has_started and (signum := terminate_signal()) is not None:
-                    await child.terminate(signum, request)
+                    await child.terminate(signum, context)
                 raise
             finally:
                 self._release(child, is_usable=is_untouched or result is not None)
