@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import trio
 
-from .compat.worker_internals import missing_internal
+from .config.dialects import missing_internal
 from .exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:

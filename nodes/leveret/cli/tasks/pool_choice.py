@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from leveret.tasks.compat.worker_internals import KEEP_CELERYS_WORKER
 from leveret.tasks.config import dialects
+from leveret.tasks.config.dialects import KEEP_CELERYS_WORKER
 from leveret.tasks.support import gevent_loop
 from leveret.tasks.worker.pools import GEVENT, PREFORK, PROCESSES, SOLO, THREADS
 

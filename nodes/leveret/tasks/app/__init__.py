@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-from leveret.tasks.runtime.current import (
-    app_or_default,
-    current_app,
-    disable_trace,
-    enable_trace,
-    pop_current_task,
-    push_current_task,
-)
+from leveret.tasks.runtime.context import pop_current_task, push_current_task
+from leveret.tasks.runtime.current import app_or_default, current_app, disable_trace, enable_trace
 
 from .base import (
     INCLUDE_ENV_VARIABLE,

@@ -26,7 +26,6 @@ from leveret.tasks.runtime.current import current_task
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.unused_keywords import check_unused
-from leveret.tasks.utils.encoding import bytes_to_str
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -277,16 +276,16 @@ class Backend:
 
     def set(self, key: str | bytes, value: str | bytes) -> None:
         """Store a text under `key`, for as long as results are kept."""
-        self.app._results.store(bytes_to_str(key), bytes_to_str(value), SAVED)
+        self.app._results.store(_as_text(key), _as_text(value), SAVED)
 
     def get(self, key: str | bytes) -> Any:
         """Return the bytes that `set` stored, or None."""
-        found = self.app._results.look_up(bytes_to_str(key)).result
+        found = self.app._results.look_up(_as_text(key)).result
         return found.encode() if isinstance(found, str) else None
 
     def delete(self, key: str | bytes) -> None:
         """Delete what `set` stored."""
-        self.app._results.store(bytes_to_str(key), None, SAVED)
+        self.app._results.store(_as_text(key), None, SAVED)
 
     def cleanup(self) -> None:
         """Remove expired results from external stores. The broker expires its own results."""
@@ -347,3 +346,7 @@ class KeyValueStoreBackend(Backend):
     def delete(self, key: str | bytes) -> Any:
         """Delete the value stored under `key`."""
         raise NotImplementedError
+
+
+def _as_text(value: Any) -> Any:
+    return value.decode(errors="replace") if isinstance(value, bytes) else value

@@ -18,12 +18,13 @@ from typing import Any, Final
 
 from leveret.tasks.config import dialects
 from leveret.tasks.config.configuration import import_by_name
+from leveret.tasks.config.dialects import missing_internal
 from leveret.tasks.config.settings import use_celery_defaults
 from leveret.tasks.execution.runner import ExceptionInfo
 
 from .early_imports import take_over
 from .installed import has_real_kombu, installed_attribute, installed_spec
-from .worker_internals import WORKER_MODULES, missing_internal
+from .worker_internals import WORKER_MODULES
 
 AS_CELERY_ENV_VARIABLE: Final = "LEVERET_AS_CELERY"
 """The environment variable that passes the alias on to a worker's child processes."""

@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from leveret.tasks.config import dialects
+from leveret.tasks.config.dialects import missing_internal
 from leveret.tasks.config.settings import CELERY_DEFAULTS
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -16,9 +17,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("leveret.tasks")
 
-KEEP_CELERYS_WORKER: Final = (
-    'keep Celery\'s worker, point broker_url at Leveret, and set result_backend = "leveret://"'
-)
 WORKER_MODULES: Final = re.compile(r"celery\.(worker|concurrency)\.")
 """Matches the names of the modules that make up Celery's worker."""
 _DEFAULT_STRATEGY: Final = "celery.worker.strategy:default"
@@ -28,11 +26,6 @@ _COMPONENT_SETTINGS: Final = (
     "worker_consumer",
     "worker_timer",
 )
-
-
-def missing_internal(need: str) -> str:
-    """Return a message that names a missing part of Celery's worker, and says what to do."""
-    return f"{need}, which only Celery's worker has. To use it, {KEEP_CELERYS_WORKER}"
 
 
 def check_result_backend(app: App) -> None:

@@ -70,6 +70,10 @@ class Dialect:
 LEVERET: Final = Dialect(**{field.name: False for field in fields(Dialect)})
 CELERY: Final = Dialect(**{field.name: True for field in fields(Dialect)})
 
+KEEP_CELERYS_WORKER: Final = (
+    'keep Celery\'s worker, point broker_url at Leveret, and set result_backend = "leveret://"'
+)
+
 current = LEVERET
 """The dialect of every app in this process."""
 
@@ -77,3 +81,8 @@ current = LEVERET
 def may_log_values(logger: logging.Logger) -> bool:
     """Return whether the lines of a logger may show arguments and results."""
     return current.logs_values or logger.isEnabledFor(logging.DEBUG)
+
+
+def missing_internal(need: str) -> str:
+    """Return a message that names a missing part of Celery's worker, and says what to do."""
+    return f"{need}, which only Celery's worker has. To use it, {KEEP_CELERYS_WORKER}"

@@ -44,8 +44,9 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.times import check_time_options
 from leveret.tasks.result import AnyResult, EagerResult, GroupResult
 from leveret.tasks.results.base import root_result
+from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.lifespan_thread import is_in_startup_hook
-from leveret.tasks.runtime.runnable import RunnableTask, current_call
+from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, as_list, maybe_signature
 from leveret.tasks.support import gevent_loop
 from leveret.tasks.support.public_data import printable

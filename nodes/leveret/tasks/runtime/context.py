@@ -8,7 +8,8 @@ from typing import Any, Final
 
 from leveret.tasks.protocol.message import Request
 
-from .runnable import RunnableTask, current_call
+from .current import current_call
+from .runnable import RunnableTask
 
 _REQUEST_FIELD_NAMES: Final = frozenset(one.name for one in fields(Request))
 
@@ -53,3 +54,16 @@ class RequestStack:
             return None
         task, request = call
         return request if task is self._task else None
+
+
+_pushed_tokens: Final[list[Token[Any]]] = []
+
+
+def push_current_task(task: RunnableTask[..., Any, Any]) -> None:
+    """Make `task` the current task, until `pop_current_task` is called."""
+    _pushed_tokens.append(current_call.set((task, Request(task=task.name, called_directly=True))))
+
+
+def pop_current_task() -> None:
+    """Undo the last `push_current_task`."""
+    current_call.reset(_pushed_tokens.pop())

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import logging
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
-
-from leveret.tasks.protocol.message import Request
-
-from .runnable import current_call
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from contextvars import Token
 
     from leveret.tasks.endpoint import Endpoint
+    from leveret.tasks.protocol.message import Request
 
     from .runnable import RunnableTask
 
@@ -27,14 +24,16 @@ __all__ = [
     "enable_trace",
     "has_current",
     "is_current",
-    "pop_current_task",
-    "push_current_task",
     "set_current",
     "set_default_factory",
 ]
 
 log = logging.getLogger(__name__)
 
+current_call: Final[ContextVar[tuple[RunnableTask[..., Any, Any], Request] | None]] = ContextVar(
+    "running", default=None
+)
+"""The task that is running in this context, and its request."""
 _apps: Final[list[Endpoint]] = []
 _default_factories: Final[list[Callable[[], Endpoint]]] = []
 _fallback_apps: Final[list[Endpoint]] = []
@@ -111,18 +110,6 @@ current_app: Final = CurrentProxy(_get_current_app)
 """The app most recently created or passed to `set_current`, or else a default app."""
 current_task: Final = CurrentProxy(_get_current_task)
 """The task that is running in this context. It is falsy outside a task."""
-
-_pushed_tokens: Final[list[Token[Any]]] = []
-
-
-def push_current_task(task: RunnableTask[..., Any, Any]) -> None:
-    """Make `task` the current task, until `pop_current_task` is called."""
-    _pushed_tokens.append(current_call.set((task, Request(task=task.name, called_directly=True))))
-
-
-def pop_current_task() -> None:
-    """Undo the last `push_current_task`."""
-    current_call.reset(_pushed_tokens.pop())
 
 
 _trace_enabled: Final[list[bool]] = [False]

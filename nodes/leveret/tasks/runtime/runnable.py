@@ -10,7 +10,6 @@ import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from contextvars import ContextVar
 from copy import deepcopy
 from datetime import datetime, timedelta
 from functools import cached_property, lru_cache, partial, wraps
@@ -44,6 +43,7 @@ from leveret.tasks.support.introspection import signature_of
 from leveret.tasks.support.unused_keywords import warn_of_unknown
 
 from .async_library import choose_library
+from .current import current_call
 from .validation import MisfitHandler, TypeConverter
 
 if TYPE_CHECKING:
@@ -737,9 +737,3 @@ _DEFAULT_CALL: Final = RunnableTask.__call__
 
 _is_async = lru_cache(maxsize=1024)(inspect.iscoroutinefunction)
 """A cached `inspect.iscoroutinefunction`, because it is called several times per run of a task."""
-
-
-current_call: Final[ContextVar[tuple[RunnableTask[..., Any, Any], message.Request] | None]] = (
-    ContextVar("running", default=None)
-)
-"""The task that is running in this context, and its request."""

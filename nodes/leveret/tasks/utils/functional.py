@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from functools import wraps
 from itertools import islice
 from operator import attrgetter
-from threading import RLock
 from typing import Any, TypeVar
 
 from leveret.tasks.support.introspection import signature_of
+from leveret.tasks.support.lru_cache import LRUCache as LRUCache  # noqa: PLC0414 - Celery's path
 
 T = TypeVar("T")
 
@@ -80,34 +79,6 @@ def memoize(
         return call
 
     return decorate
-
-
-class LRUCache(OrderedDict[Any, Any]):
-    """A dictionary that evicts the least recently used item when it exceeds `limit`.
-
-    Examples:
-        >>> cache = LRUCache(limit=2)
-        >>> cache.update(hare=1, fox=2, owl=3)
-        >>> list(cache)
-        ['fox', 'owl']
-    """
-
-    def __init__(self, limit: int | None = None) -> None:
-        self.limit = limit
-        self.mutex = RLock()
-        super().__init__()
-
-    def __getitem__(self, key: Any) -> Any:
-        with self.mutex:
-            self.move_to_end(key)
-            return super().__getitem__(key)
-
-    def __setitem__(self, key: Any, value: Any) -> None:
-        with self.mutex:
-            super().__setitem__(key, value)
-            self.move_to_end(key)
-            while self.limit and len(self) > self.limit:
-                del self[next(iter(self))]
 
 
 class lazy:  # noqa: N801 - Celery's name

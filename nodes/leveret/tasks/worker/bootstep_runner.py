@@ -12,7 +12,7 @@ import trio
 from leveret.client import ChannelClosed
 from leveret.tasks.app.trace import has_tracer
 from leveret.tasks.bootsteps import Blueprint, Consumer, ConsumerStep, Delivery
-from leveret.tasks.compat.worker_internals import check_worker_internals
+from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.endpoint.failed_messages import give_up
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
@@ -40,7 +40,7 @@ class BootstepRunner:
 
     def __init__(self, app: App, worker: object, options: Mapping[str, object]) -> None:
         self._app = app
-        check_worker_internals(app)
+        import_by_name("leveret.tasks.compat.worker_internals:check_worker_internals")(app)
         hook_thread.check_support(app.tasks.values(), is_traced=has_tracer())
         self._worker = worker
         self._options = options

@@ -30,7 +30,7 @@ from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.task_protocol.revocations import STAMPS_HEADER
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.utils.functional import LRUCache
+from leveret.tasks.support.lru_cache import LRUCache
 
 from .batched_lookup import BatchedLookup
 from .crash_journal import CrashReport

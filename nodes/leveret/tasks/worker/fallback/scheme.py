@@ -15,7 +15,7 @@ from leveret.task_protocol.ids import is_generated_id, new_id
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.utils.functional import LRUCache
+from leveret.tasks.support.lru_cache import LRUCache
 from leveret.tasks.worker.decisions import DeliveryFacts
 from leveret.tasks.worker.duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key
 from leveret.tasks.worker.held_messages import RequeueMessage
