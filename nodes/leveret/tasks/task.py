@@ -26,7 +26,7 @@ from typing import (
 from leveret.task_protocol.ids import id_text
 
 from .calls.checks import check_call
-from .calls.destinations import current_destination
+from .calls.destinations import destination_for
 from .calls.message_groups import check_task_limits
 from .calls.options import check_time_limits
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
@@ -103,7 +103,7 @@ def send_on_commit(
 
     if _outboxes and not app.conf.task_always_eager:
         store = partial(_outboxes[-1], app, call, using=using, **options)
-        return current_destination.get().call_once(app, call, store)
+        return destination_for(app).call_once(app, call, store)
     transaction.on_commit(send, using=using)
     return None
 

@@ -34,6 +34,7 @@ from weakref import WeakSet
 from leveret.tasks import signals
 from leveret.tasks.backends.base import Backend
 from leveret.tasks.bootsteps import Step
+from leveret.tasks.calls.destinations import destination_for
 from leveret.tasks.calls.dynamic_schedule import DynamicSchedule
 from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
 from leveret.tasks.calls.sender import Sender
@@ -205,7 +206,7 @@ class App(Endpoint):
         conf = Configuration(lambda: self.on_configure.send(self), self._send_after_configure)
         super().__init__(main, conf)
         self._sender = Sender(self)
-        self._results.withheld = self._sender.withheld
+        self._results.find_destination = partial(destination_for, self)
         self.AsyncResult: type[AsyncResult[Any]] = self.subclass_with_self(AsyncResult)
         """The class of the app's result objects. `app.AsyncResult(id)` is the result of a task."""
         self.GroupResult: type[GroupResult[Any]] = self.subclass_with_self(GroupResult)

@@ -631,7 +631,7 @@ class Beat:
             options=deepcopy(call.options),
             app=self.app,
         )
-        Capture(batch).run(Scheduler(self.app, lazy=True).apply_entry, due)
+        Capture(self.app, batch).run(Scheduler(self.app, lazy=True).apply_entry, due)
 
     async def _send_tick(
         self, transport: AsyncTransport, entry: PeriodicEntry, due: datetime

@@ -7,7 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from leveret.tasks.canvas import add_options, chunks
 from leveret.tasks.endpoint.batch import OutgoingBatch
-from leveret.tasks.endpoint.given_connections import CONNECTION_OPTIONS, require_own_broker
+from leveret.tasks.endpoint.given_connections import (
+    CONNECTION_OPTIONS,
+    require_own_broker,
+    without_connection,
+)
 from leveret.tasks.result import GroupResult
 from leveret.tasks.runtime.current import current_call
 
@@ -95,11 +99,6 @@ def check_call_options(app: App, options: Mapping[str, Any]) -> dict[str, Any]:
         require_own_broker(app, options)
         options = without_connection(options)
     return validate_options(reject_misspelled(options))
-
-
-def without_connection(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that don't name a connection."""
-    return {name: value for name, value in options.items() if name not in CONNECTION_OPTIONS}
 
 
 def inherited_options(app: App, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:

@@ -26,7 +26,7 @@ from leveret.tasks.results.base import root_result
 from leveret.tasks.signature import Signature, maybe_signature
 
 from .call_planner import check_call_options, inherited_options, record_child
-from .destinations import BROKER
+from .destinations import destination_for
 from .own_ids import note_call_time, number_calls
 from .planner import (
     ACCUMULATE_TASK,
@@ -68,9 +68,10 @@ def send_lazy_chord(
     options: Mapping[str, Any],
 ) -> AnyResult:
     """Send a chord while its header is being generated, and return its result."""
+    destination = destination_for(app)
     options = check_call_options(app, options)
     reply_to = None if options.get("ignore_result") else app._results.reply_to()
-    if (parent := BROKER.parent()) is not None:
+    if (parent := destination.parent()) is not None:
         options |= inherited_options(app, parent, options)
     body = deepcopy(body)
     for_body, others = split_options(options, LAST_STEP_OPTIONS | {"task_id"})
@@ -84,12 +85,12 @@ def send_lazy_chord(
         part = chord(chunk, body, kwargs={"group_id": id_}, app=app)
         batch = OutgoingBatch()
         note_call_time(app, part)
-        if reply_to:
+        if reply_to and destination.starts_calls:
             batch.own_ids = number_calls(app, part)
         run_to_end(
             plan_chord(batch, part, app, args, kwargs, others, (), extra_parts=int(has_more))
         )
-        app._sender.send(batch)
+        destination.submit(app, batch)
         chord_options = {
             "chord": body,
             "group_id": id_,

@@ -29,7 +29,6 @@ from leveret.tasks.support.unused_keywords import warn_once
 from leveret.tasks.utils.time import utcoffset
 
 from .defaults import CallDefaults, call_defaults
-from .destinations import BROKER, current_destination
 from .message_groups import group_headers
 from .options import PROPERTY_OPTIONS, check_time_limits, validate_options
 
@@ -329,8 +328,6 @@ def send_after_publish(messages: Iterable[OutgoingMessage], signal: Signal) -> N
             accept = frozenset({properties.content_type or ""})
             request = message.decode(properties, outgoing.body, accept)
             context = outgoing.context or copy_context()
-            # A handler's own calls can no longer join the message's batch.
-            context.run(current_destination.set, BROKER)
             context.run(
                 signal.send,
                 request.task,

@@ -41,7 +41,7 @@ from leveret.tasks.routing import Queue
 from leveret.tasks.signature import Signature, as_list, to_signatures, with_text_ids
 
 from .defaults import call_defaults
-from .destinations import Capture, current_destination
+from .destinations import Capture, destination_for
 from .options import TASK_ATTRIBUTE_OPTIONS
 
 if TYPE_CHECKING:
@@ -239,7 +239,8 @@ def plan_messages_incrementally(
             add_message(batch, task, app, next_steps)
         else:
             steps = [*next_steps, *as_list(task.options.pop("chain", None))]
-            Capture(batch).run(send, task.args, task.kwargs, chain=steps or None, **task.options)
+            capture = Capture(app, batch)
+            capture.run(send, task.args, task.kwargs, chain=steps or None, **task.options)
 
 
 def _plan_member(
@@ -280,11 +281,7 @@ def add_message(
 def _find_override(app: App, name: str) -> Callable[..., object] | None:
     """Return the program's own `apply_async` or `send_task`, if a call must go through it."""
     task = app.tasks.find(name)
-    if (
-        task is not None
-        and task.calls_itself
-        and not current_destination.get().skips_override(task)
-    ):
+    if task is not None and task.calls_itself and not destination_for(app).skips_override(task):
         return task.apply_async
     return partial(app.send_task, name) if app.has_own_send_task else None
 

@@ -6,12 +6,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from leveret.tasks.endpoint.async_bridge import run_cooperatively
-from leveret.tasks.endpoint.given_connections import CONNECTION_OPTIONS, other_urls, transport_to
+from leveret.tasks.endpoint.given_connections import CONNECTION_OPTIONS
 
 from . import unique
-from .call_planner import plan_call, without_connection
+from .call_planner import plan_call
 from .defaults import CallDefaults, call_defaults
-from .destinations import BROKER, Capture, OutboxRow, current_destination
+from .destinations import OutboxRow, destination_for
 from .lazy_chord import send_lazy_chord
 from .message_builder import (
     after_publish_notifier,
@@ -47,13 +47,20 @@ class Sender:
         options: Mapping[str, Any],
     ) -> Any:
         """Send a signature, and return its result object once its destination has it."""
+        send = partial(self._plan_and_send, call, args, kwargs, options)
+        return destination_for(self._app).call_once(self._app, call, send, args or (), kwargs or {})
+
+    def _plan_and_send(
+        self,
+        call: Signature,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+    ) -> Any:
         app = self._app
-        destination = current_destination.get()
-        if destination.is_replay:
-            send = partial(self.call, call, args, kwargs, options)
-            return destination.call_once(app, call, send, args or (), kwargs or {})
-        if not options.keys().isdisjoint(CONNECTION_OPTIONS) and self._may_leave(call, options):
-            return self._call_elsewhere(call, args, kwargs, options)
+        destination = destination_for(app)
+        if not options.keys().isdisjoint(CONNECTION_OPTIONS):
+            destination, options = destination.for_connection(app, call, options)
         plan = run_to_end(plan_call(app, call, args, kwargs, options, destination))
         return destination.send(app, plan)
 
@@ -66,15 +73,14 @@ class Sender:
     ) -> Any:
         """Send a signature from trio or asyncio code, and return its result object."""
         app = self._app
-        if current_destination.get().is_replay:  # a workflow's code can't await the broker
-            return app.call(call, args, kwargs, **options)
-        # A batch or a row is finished without awaiting, so it can't take this call.
-        await app._results.prepare_reply_to()
-        plan = await run_cooperatively(plan_call(app, call, args, kwargs, options, BROKER))
-        if (key := plan.complete(app)) is not None:
-            return await unique.send_unique_async(app, plan.batch, key, plan.result)
-        await self.publish_async(plan.batch)
-        return plan.result
+        destination = destination_for(app)
+
+        async def send() -> Any:
+            await app._results.prepare_reply_to()
+            plan = await run_cooperatively(plan_call(app, call, args, kwargs, options, destination))
+            return await destination.send_async(app, plan)
+
+        return await destination.run_async(send, partial(app.call, call, args, kwargs, **options))
 
     def call_lazy_chord(
         self,
@@ -86,7 +92,7 @@ class Sender:
     ) -> Any:
         """Send a chord's header while it is generated, and return the chord's result object."""
         send = partial(send_lazy_chord, self._app, header, body, args or (), kwargs, options)
-        return current_destination.get().call_once(self._app, body, send, args or (), kwargs or {})
+        return destination_for(self._app).call_once(self._app, body, send, args or (), kwargs or {})
 
     def freeze(self, call: Signature) -> Any:
         """Assign IDs to a signature's tasks without sending it, and return its result object."""
@@ -127,16 +133,15 @@ class Sender:
         plan.add_call_times(is_in_outbox=True)
         return plan.batch, key
 
-    def withheld(self) -> OutgoingBatch | None:
-        """Return the batch that takes the broker's place, while a call is planned for an outbox."""
-        return current_destination.get().withheld(self._app)
-
     def send(self, batch: OutgoingBatch) -> None:
-        """Publish messages that need no plan, unless an outbox withholds them."""
-        if (withheld := self.withheld()) is None:
-            self.publish(batch)
-        else:
-            withheld.extend(batch)
+        """Hand messages that start nothing to the current destination."""
+        destination_for(self._app).publish(self._app, batch)
+
+    async def send_async(self, batch: OutgoingBatch) -> None:
+        """Like `send`, for trio and asyncio."""
+        await destination_for(self._app).publish_async(self._app, batch)
+
+    # For destinations and outboxes
 
     def publish(self, batch: OutgoingBatch, transport: Transport | None = None) -> None:
         """Publish messages with their events and signals, and wait until the broker has them.
@@ -167,24 +172,3 @@ class Sender:
         else:
             await self._app._transports.for_loop().send_async(batch)
         notify_published()
-
-    def _may_leave(self, call: Signature, options: Mapping[str, Any]) -> bool:
-        """Return whether `options` lead to another broker, and the call can go there."""
-        if isinstance(current_destination.get(), Capture) or self.withheld():
-            return False
-        return bool(other_urls(self._app, options)) and not unique.may_have_key(self._app, call)
-
-    def _call_elsewhere(
-        self,
-        call: Signature,
-        args: Sequence[Any],
-        kwargs: Mapping[str, Any] | None,
-        options: Mapping[str, Any],
-    ) -> Any:
-        """Send a call to where the connection in `options` leads."""
-        app = self._app
-        plan = run_to_end(plan_call(app, call, args, kwargs, without_connection(options), BROKER))
-        plan.complete(app)
-        with transport_to(app, other_urls(app, options)) as transport:
-            self.publish(plan.batch, transport)
-        return plan.result

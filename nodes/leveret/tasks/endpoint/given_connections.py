@@ -65,6 +65,11 @@ def other_urls(app: Endpoint, options: Mapping[str, object]) -> list[str]:
     return []
 
 
+def without_connection(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that don't name a connection."""
+    return {name: value for name, value in options.items() if name not in CONNECTION_OPTIONS}
+
+
 def require_own_broker(app: Endpoint, options: Mapping[str, object]) -> None:
     """Raise ImproperlyConfigured if `options` hold a connection that differs from the app's."""
     if other_urls(app, options):

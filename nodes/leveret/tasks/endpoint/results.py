@@ -34,7 +34,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 
 from .async_bridge import await_future, run_in_thread
-from .batch import OutgoingBatch
+from .batch import OutgoingBatch, OutgoingMessage
 from .deadlines import Deadline
 from .direct_reply import result_store_wait_s
 from .end_refresh import EndRefresher
@@ -62,13 +62,25 @@ def _table_reader(_pid: int) -> ThreadPoolExecutor:
     return ThreadPoolExecutor(1, "leveret.tasks tables")
 
 
+class StateDestination:
+    """What results need from the current `Destination`. These defaults lead to the broker."""
+
+    def find_reply_to(self, connect: Callable[[], str]) -> str:
+        """Return the address of a process that receives no results yet. `connect` starts that."""
+        return connect()
+
+    def store_state(self, state: OutgoingMessage, store: Callable[[], None]) -> None:
+        """Take the message with a task's state. `store` publishes it, and caches the state."""
+        store()
+
+
 class Results:
     """Reads, stores and deletes the results of an app. It is thread-safe."""
 
     def __init__(self, app: AppSettings, transports: Transports) -> None:
         self.cache = ResultCache()
-        self.withheld: Callable[[], OutgoingBatch | None] = lambda: None
-        """Returns the batch that takes the broker's place, while a call is built for an outbox."""
+        self.find_destination: Callable[[], StateDestination] = StateDestination
+        """Returns where the current code's messages go."""
         self._app = app
         self._transports = transports
         self._end_refresher = EndRefresher(self.has_stale_end)
@@ -93,8 +105,9 @@ class Results:
             return None
         if (current := self._transports.result_queue()) is not None:
             return current.queue.name
-        if self.withheld():
-            return RESULT_STREAM  # the outbox's sender corrects this guess
+        return self.find_destination().find_reply_to(self._start_receiving)
+
+    def _start_receiving(self) -> str:
         # The time starts before the lock, so that the timeouts of waiting threads don't add up.
         return run_within(self._app.conf.task_publish_timeout, self._receive_in_thread)
 
@@ -441,11 +454,14 @@ class Results:
             group_lifetime_s(conf.result_expires) if is_group else conf.result_expires
         )
         outgoing = state_message(meta, reply_to, id_, conf.result_serializer, run_headers=keep)
-        if withheld := self.withheld():
-            withheld.messages.append(outgoing)
-        elif not (may_hide and self.look_up(id_, is_poll=True).is_ready):
-            self.cache_own(meta, reply_to, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
-            self._transports.for_thread().send(OutgoingBatch([outgoing]))
+
+        def store() -> None:
+            if not (may_hide and self.look_up(id_, is_poll=True).is_ready):
+                timestamp = (outgoing.properties.headers or {})[TIMESTAMP_HEADER]
+                self.cache_own(meta, reply_to, timestamp)
+                self._transports.for_thread().send(OutgoingBatch([outgoing]))
+
+        self.find_destination().store_state(outgoing, store)
         if tables := self.tables:
             tables.store_state(conf, TaskMeta(id_, state, value, traceback))
 

@@ -30,7 +30,7 @@ from leveret.tasks.calls.planner import (
 from leveret.tasks.calls.unique import inherits_key, keep_key
 from leveret.tasks.canvas import chain, chord, first_result_tuples, group, leaf_tasks
 from leveret.tasks.config.task_options import resolve_option
-from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage, is_call
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.execution.runner import Replaced, TaskResult
 from leveret.tasks.protocol import message, serialization
@@ -270,7 +270,7 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
         given = {**options, **retry_request.as_execution_options(), "track_called": False}
         given |= {name: getattr(retry_request, name) for name in kept}
         given = {name: one for name, one in given.items() if one is not None}
-        send = Capture(captured).run
+        send = Capture(app, captured).run
         if needs_override:
             try:
                 send(task.apply_async, retry_request.args, retry_request.kwargs, **given)
@@ -279,7 +279,8 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
         if app.has_own_send_task and not captured.messages:
             send(app.send_task, request.task, retry_request.args, retry_request.kwargs, **given)
         for one in captured.messages:
-            (one.properties.headers or {}).update(order_headers)
+            if is_call(one):
+                (one.properties.headers or {}).update(order_headers)
             keep_key(request, one.properties.headers or {})
             is_direct = not is_rerouted and one.routing_key == queue
             batch.messages.append(one._replace(exchange="", queue=None) if is_direct else one)

@@ -7,7 +7,8 @@ in a step, but never a loss. The records aren't steps, because open runs must ke
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import math
+from collections.abc import Awaitable, Callable
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -15,6 +16,7 @@ from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.tasks.calls.destinations import BROKER, Destination
+from leveret.tasks.endpoint.deadlines import Deadline
 from leveret.tasks.result import AnyResult, result_from_tuple
 from leveret.tasks.signature import Signature
 
@@ -33,8 +35,6 @@ class DirectSends(Destination):
     on_change: gets the name and the record of a call that a replay makes with other arguments.
     """
 
-    is_replay = True
-
     def __init__(
         self, history: History, scheduler: BranchScheduler, on_change: Callable[[str, Record], None]
     ) -> None:
@@ -46,10 +46,17 @@ class DirectSends(Destination):
         self._on_change = on_change
         self._counts: dict[str, int] = {}
 
-    @property
     def tenant(self) -> str:
-        """The tenant of the run. The worker's own thread has none."""
+        """Return the tenant of the run. The worker's own thread has none."""
         return self._history.tenant
+
+    async def run_async(self, send: Callable[[], Awaitable[T]], blocking: Callable[[], T]) -> T:
+        """A workflow's code can await only its steps."""
+        return blocking()
+
+    def start_deadline(self, timeout: float | None) -> Deadline:
+        """A workflow's code must stay in its thread."""
+        return Deadline(timeout, min_s=math.inf)
 
     def call_once(
         self, app: App, call: Signature, send: Callable[[], Any], *arguments: object
@@ -74,12 +81,7 @@ class DirectSends(Destination):
         dump: Callable[[T], object],
         load: Callable[[Any], T],
     ) -> T:
-        """Call `send` unless the history has this call.
-
-        arguments: the data that must be the same in a replay.
-        dump: turns the result into JSON data for the history.
-        load: rebuilds the result from that data, or from None if nothing may be sent.
-        """
+        """Call `send` unless the history has this call."""
         diagnostics.warn_about_send()
         key = self._next_key(name)
         digest = calls.send_digest(arguments)

@@ -33,7 +33,7 @@ from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import id_text, is_generated_id, new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks.calls.destinations import current_destination
+from leveret.tasks.calls.destinations import destination_for
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
@@ -60,7 +60,6 @@ from leveret.tasks.task import send_on_commit
 
 from . import messages
 from .address import RunAddress, scoped_id
-from .direct_sends import DirectSends
 from .errors import pause_reason
 from .flow import Flow, WorkflowDefinition
 from .following import RunStates
@@ -171,17 +170,14 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             TypeError: the arguments don't fit the function.
             OperationalError: the broker didn't confirm the start.
         """
-        return self._start(self._new_run(), args, kwargs)
+        return self._start_once(self._start, self._new_run(), args, kwargs)
 
     def start(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
         """Start the run with this ID, or return it if it exists."""
-        return self._start(self.run(id), args, kwargs)
+        return self._start_once(self._start, self.run(id), args, kwargs)
 
     def _start(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
-        replay = current_destination.get()
-        if isinstance(replay, DirectSends):
-            return self._start_once(replay, self._start, run, args, kwargs)
-        self.app._sender.send(self._prepare_start(run, args, kwargs))
+        destination_for(self.app).submit(self.app, self._prepare_start(run, args, kwargs))
         return run
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
@@ -193,11 +189,15 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         return await self._start_async(self.run(id), args, kwargs)
 
     async def _start_async(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
-        if current_destination.get().is_replay:  # a workflow's code can't await the broker
-            return self._start(run, args, kwargs)
-        await self.app._results.prepare_reply_to()
-        await self.app._sender.publish_async(self._prepare_start(run, args, kwargs))
-        return run
+        destination = destination_for(self.app)
+
+        async def start() -> Run[T]:
+            await self.app._results.prepare_reply_to()
+            await destination.submit_async(self.app, self._prepare_start(run, args, kwargs))
+            return run
+
+        blocking = partial(self._start_once, self._start, run, args, kwargs)
+        return await destination.run_async(start, blocking)
 
     def s(self, *args: P.args, **kwargs: P.kwargs) -> Signature:
         """Return a signature that starts a run, for schedules and outboxes."""
@@ -206,7 +206,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Start a run after Django's current transaction has committed."""
-        return self._start_on_commit(self._new_run(), args, kwargs)
+        return self._start_once(self._start_on_commit, self._new_run(), args, kwargs)
 
     @overload
     def start_on_commit(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]: ...
@@ -217,12 +217,9 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
         using: the database of the transaction, unless the workflow itself takes this keyword.
         """
-        return self._start_on_commit(self.run(id), args, kwargs)
+        return self._start_once(self._start_on_commit, self.run(id), args, kwargs)
 
     def _start_on_commit(self, run: Run[T], args: Any, kwargs: dict[str, Any]) -> Run[T]:
-        replay = current_destination.get()
-        if isinstance(replay, DirectSends):
-            return self._start_once(replay, self._start_on_commit, run, args, kwargs)
         start_id = new_id()
         parameters = getfullargspec(unwrap(self.function))
         takes_using = parameters.varkw or "using" in (*parameters.args, *parameters.kwonlyargs)
@@ -236,10 +233,10 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def run(self, id: RunId) -> Run[T]:  # noqa: A002 - as above
         """Return the run with this ID, which may have been started anywhere."""
-        return Run(self, str(id), _current_tenant())
+        return Run(self, str(id), destination_for(self.app).tenant())
 
     def _new_run(self) -> Run[T]:
-        return Run(self, new_untagged_id(), _current_tenant(), is_generated=True)
+        return Run(self, new_untagged_id(), destination_for(self.app).tenant(), is_generated=True)
 
     def signal_from(self, queue: Queue | str) -> Callable[[F], F]:
         """Turn the messages of a queue into signals: `@order.signal_from(queue)`.
@@ -352,10 +349,10 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         )
 
     def _start_once(
-        self, replay: DirectSends, start: Callable[..., Run[T]], run: Run[T], args: Any, kwargs: Any
+        self, start: Callable[..., Run[T]], run: Run[T], args: Any, kwargs: Any
     ) -> Run[T]:
         chosen_id = None if run._address.is_generated else run.id
-        return replay.send_once(
+        return destination_for(self.app).send_once(
             self.name,
             (chosen_id, args, kwargs),
             partial(start, run, args, kwargs),
@@ -510,7 +507,7 @@ class Run(Generic[T]):
         Raises:
             RunEnded: the run has already ended.
         """
-        self._send(self._make_record(records.SIGNAL, name, payload), payload=payload)
+        self._send_input(self._make_record(records.SIGNAL, name, payload), payload)
 
     async def signal_async(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
         """Send a signal to the run from trio or asyncio code."""
@@ -595,7 +592,7 @@ class Run(Generic[T]):
             seconds of clean-up.
         terminate: interrupt those calls, also in child runs, as `revoke(terminate=True)` does.
         """
-        self._send(self._cancel_record(force=force, terminate=terminate))
+        self._send_input(self._cancel_record(force=force, terminate=terminate))
 
     async def cancel_async(self, *, force: bool = False, terminate: bool = False) -> None:
         """Cancel the run from trio or asyncio code, by raising `Cancelled` in it."""
@@ -617,15 +614,19 @@ class Run(Generic[T]):
     def _batch_for_record(self, record: Record) -> OutgoingBatch:
         return OutgoingBatch([messages.history_and_wakeup_message(record, self._history_queue)])
 
-    def _send(
-        self, record: Record, deadline: Deadline = NO_DEADLINE, payload: object = None
+    def _send_input(
+        self, record: Record, payload: object = None, deadline: Deadline = NO_DEADLINE
     ) -> None:
-        replay = current_destination.get()
-        if isinstance(replay, DirectSends) and record.kind in {records.SIGNAL, records.CANCEL}:
+        """Send a record. A signal or a cancel changes the run, so it must not be repeated."""
+        send = partial(self._send, record, deadline)
+        if record.kind in {records.SIGNAL, records.CANCEL}:
             name = f"{record.kind} {self._workflow.name} {record.name}"
-            send = partial(self._send, record)
-            replay.send_once(name, (self.id, payload), send, lambda _: None, lambda _: None)
-            return
+            destination = destination_for(self._app)
+            destination.send_once(name, (self.id, payload), send, lambda _: None, lambda _: None)
+        else:
+            send()
+
+    def _send(self, record: Record, deadline: Deadline) -> None:
         self._look_up(partial(self._check_receiver, record), deadline)
         deadline.check_caller()
         self._app._sender.send(self._batch_for_record(record))
@@ -638,11 +639,13 @@ class Run(Generic[T]):
                 )
 
     async def _send_async(self, record: Record, payload: object = None) -> None:
-        if current_destination.get().is_replay:  # a workflow's code can't await the broker
-            self._send(record, payload=payload)
-            return
+        await destination_for(self._app).run_async(
+            partial(self._send_from_loop, record), partial(self._send_input, record, payload)
+        )
+
+    async def _send_from_loop(self, record: Record) -> None:
         await self._look_up_async(partial(self._check_receiver, record))
-        await self._app._sender.publish_async(self._batch_for_record(record))
+        await self._app._sender.send_async(self._batch_for_record(record))
         if record.kind in {records.SIGNAL, records.CANCEL}:
             self._workflow._sent_records.add_input(self._history_queue)
         if record.kind == records.CANCEL:
@@ -666,13 +669,11 @@ class Run(Generic[T]):
         return answer
 
     def _start_deadline(self, timeout: float | None) -> Deadline:
-        if current_destination.get().is_replay:  # a workflow's code must stay in its thread
-            return Deadline(timeout, min_s=math.inf)
-        return Deadline(timeout)
+        return destination_for(self._app).start_deadline(timeout)
 
     def _send_request(self, record: Record, deadline: Deadline) -> AsyncResult[Any]:
         answer = self._prepare_reply(record)
-        self._send(record, deadline)
+        self._send_input(record, deadline=deadline)
         return answer
 
     def _request(self, record: Record, deadline: Deadline) -> Any:
@@ -692,8 +693,3 @@ class Run(Generic[T]):
 
     async def _check_receiver(self, record: Record, channel: OperationChannel) -> None:
         await check_receiver(self._history_queue, record, channel)
-
-
-def _current_tenant() -> str:
-    replay = current_destination.get()
-    return replay.tenant if isinstance(replay, DirectSends) else tenants.for_call({})
