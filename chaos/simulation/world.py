@@ -43,7 +43,7 @@ from leveret.actors.poller import Selector
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus import NEWEST_FORMAT
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.errors import OperationError
 from leveret.node.configuration.sections import (
     AmqpSection,
     ConsensusSection,

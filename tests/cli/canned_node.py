@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from leveret.management.control_socket import ControlServer
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.replies import (
     ClusterStatus,
     GroupInfo,
@@ -23,7 +24,7 @@ from leveret.management.operations.replies import (
     Rates,
     Totals,
 )
-from leveret.management.operations.table import Arguments, OperationError, OperationTable
+from leveret.management.operations.table import Arguments, OperationTable
 from tests.support.waiting import WITHIN_S
 
 

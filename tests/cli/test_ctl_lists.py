@@ -19,11 +19,11 @@ from leveret.management.operations.connections.clients import (
     ConnectionInfo,
     ConsumerInfo,
 )
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.actions import MoveResult, _move_in_batches, move_messages
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.routing.exchanges import BindingInfo, ExchangeInfo
-from leveret.management.operations.table import OperationError
 from leveret.node.escaping import escape_invisible
 from tests.cli.canned_node import canned_node, recording_node
 

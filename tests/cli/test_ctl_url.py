@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import subprocess
-import sys
 from unittest.mock import Mock
 
 import pytest
@@ -112,13 +110,3 @@ def test_a_folder_overrides_the_variable_but_not_the_flag(tmp_path) -> None:
     with canned_node(tmp_path / "node", {"status": node_status()}):
         assert 0 == run(f"ping --data-dir {tmp_path}/node", url=UNUSED_URL).exit_code
         assert 2 == run(f"ping --data-dir {tmp_path}/node --url {UNUSED_URL}").exit_code
-
-
-def test_ping_imports_neither_trio_nor_the_broker(tmp_path) -> None:
-    program = (
-        "import sys; from leveret.cli.main import cli; cli(standalone_mode=False);"
-        "print({'trio', 'rich', 'leveret.broker'} & set(sys.modules))"
-    )
-    command = [sys.executable, "-c", program, "ctl", "ping", "--data-dir", tmp_path / "node"]
-    with canned_node(tmp_path / "node", {"status": node_status()}):
-        assert "Ping succeeded\nset()\n" == subprocess.check_output(command, text=True)

@@ -15,7 +15,7 @@ from leveret.management.operations.accounts.topic_permissions import TopicPermis
 from leveret.management.operations.accounts.users import PermissionInfo, UserInfo
 from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.configuration.virtual_hosts import VirtualHostInfo
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.errors import OperationError
 from tests.cli.canned_node import canned_node, recording_node
 
 CREATED = ChangeOutcome(outcome="created")

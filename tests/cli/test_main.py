@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -87,15 +85,3 @@ def test_the_reference_has_a_row_for_every_setting_with_its_default() -> None:
         assert described.display_default in row
         assert described.at_limit in row
         assert row.count("|") == 6
-
-
-def test_help_does_not_load_the_broker() -> None:
-    program = (
-        "import sys; from leveret.cli.main import cli; cli(['--help'], standalone_mode=False);"
-        " print('trio' in sys.modules)"
-    )
-    result = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True
-    )
-
-    assert result.stdout.endswith("False\n")

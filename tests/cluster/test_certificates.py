@@ -13,7 +13,7 @@ import pika
 import pytest
 import trustme
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.node.members.init_request import request_init

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Opener

@@ -10,7 +10,7 @@ from typing import Any
 import pika
 import pytest
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.configuration.definitions import ImportResult
 from leveret.management.operations.queues.listing import QueueInfo

@@ -7,7 +7,7 @@ import contextlib
 import pika
 import pytest
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.accounts.limits import UserLimitsInfo, VirtualHostLimitsInfo
 from leveret.management.operations.configuration.virtual_hosts import VirtualHostInfo

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.cluster.node import AlarmInfo, MemoryLimit
 from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Cluster, NodeMaker, Opener

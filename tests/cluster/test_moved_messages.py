@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pika
 import pytest
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.exits import CommandError, OperationFailed
 from leveret.management.operations.queues.actions import MoveResult
 from leveret.management.operations.queues.listing import QueueInfo

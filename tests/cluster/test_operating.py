@@ -11,7 +11,7 @@ import pika
 import pytest
 
 from chaos.pika_load import Publisher
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.replies import ClusterStatus, NodeStatus, RebalanceResult
 from tests.cluster.conftest import Cluster
 from tests.support import nodes

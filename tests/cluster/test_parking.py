@@ -9,7 +9,7 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.queues.messages import MessageInfo
 from leveret.management.operations.replies import ClusterListing

@@ -7,7 +7,7 @@ import json
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing, NodeStatus

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.main import cli
 from leveret.cli.node_discovery import find_node
 from leveret.management.operations.replies import NodeStatus

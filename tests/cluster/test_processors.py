@@ -7,7 +7,7 @@ from collections import Counter
 
 import pika
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.forwarding.processors import ProcessorInfo
 from leveret.management.operations.replies import ClusterListing

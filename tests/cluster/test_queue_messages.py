@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.queues.actions import DeletedCount, PauseResult
 from leveret.management.operations.queues.listing import QueueInfo

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.replies import ClusterStatus
 from tests.cluster.conftest import Cluster
 from tests.support import nodes

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pika
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener

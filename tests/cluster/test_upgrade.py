@@ -18,7 +18,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.consensus import NEWEST_FORMAT
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing

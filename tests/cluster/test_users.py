@@ -7,7 +7,7 @@ import time
 import pika
 import pytest
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.accounts.users import PermissionInfo, UserInfo
 from leveret.management.operations.configuration.virtual_hosts import VirtualHostInfo

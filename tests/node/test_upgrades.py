@@ -9,7 +9,8 @@ from leveret.broker.global_parameters import HOLD_FORMAT, make_set_parameter_com
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog import commands as c
 from leveret.catalog.model import NodeVersion, PasswordHash
-from leveret.management.operations.table import SUPERUSER, OperationError, Principal
+from leveret.management.operations.errors import OperationError
+from leveret.management.operations.table import SUPERUSER, Principal
 from leveret.node.members import upgrades
 from leveret.node.members.upgrades import POLL_INTERVAL_S, FormatUpgrader, raise_stored_format
 from leveret.server.listeners import ClientListeners

@@ -37,7 +37,7 @@ from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion
 from pika.adapters.blocking_connection import BlockingChannel
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.protocols.stream import frames
 from tests.support import nodes, released, stream_client
 from tests.support.nodes import LeveretProcess

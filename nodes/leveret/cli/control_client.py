@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
@@ -13,11 +12,8 @@ import trio
 
 from leveret.cli.node_requests import command_error, translate_socket_errors
 from leveret.cli.reply_limits import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
-from leveret.management.operations.table import (
-    OperationError,
-    decode_reply,
-    encode_request,
-)
+from leveret.management.operations.encoding import decode_reply, encode_request
+from leveret.management.operations.errors import OperationError
 from leveret.management.socket_path import short_socket_path
 
 R = TypeVar("R")
@@ -96,10 +92,3 @@ async def call_node(
     with translate_node_errors(folder), trio.fail_after(REPLY_TIMEOUT_S):
         async with ControlClient(folder) as node:
             return await node.call(operation_name, reply_type, **arguments)
-
-
-def call_node_blocking(
-    folder: Path, operation_name: str, reply_type: type[R], **arguments: object
-) -> R:
-    """Run one operation on the node in `folder`, from synchronous code."""
-    return trio.run(partial(call_node, folder, operation_name, reply_type, **arguments))

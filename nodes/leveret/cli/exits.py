@@ -12,14 +12,14 @@ from typing import IO
 
 import click
 
-from leveret.node.escaping import escape_invisible
-
 
 class CommandError(click.ClickException):
     """An error that ends the command with a helpful message instead of a traceback."""
 
     def show(self, file: IO[str] | None = None) -> None:
         """Print the text to standard error."""
+        from leveret.node.escaping import escape_invisible  # noqa: PLC0415 - imports all of AMQP
+
         text = escape_invisible(_without_erlang(self.format_message()), keep="\n")
         click.echo(f"leveret: {text}", file=file or sys.stderr)
 

@@ -11,7 +11,6 @@ from typing import Any
 import click
 
 from leveret.cli.exits import BadConfiguration
-from leveret.node.version import version
 
 COMMANDS: dict[str, dict[str, tuple[str, str]]] = {
     "Run a broker": {
@@ -70,7 +69,7 @@ ROOT_OPTIONS_KEY = "leveret.root_options"
 project's launcher."""
 
 
-class _LazyCommands(UserDict[str, Any]):
+class LazyCommands(UserDict[str, Any]):
     """Commands by name, which a launcher may change. Reading an import path imports its command."""
 
     def __getitem__(self, name: str) -> click.Command:
@@ -156,12 +155,28 @@ def _missing_module_message(command: str, module: str) -> str:
     )
 
 
+def _print_version(context: click.Context, _option: click.Parameter, is_wanted: bool) -> None:  # noqa: FBT001 - click's signature
+    if is_wanted and not context.resilient_parsing:
+        from leveret.node.version import version  # noqa: PLC0415 - takes longer than all the rest
+
+        click.echo(f"leveret, version {version()}")
+        context.exit()
+
+
 @click.group(
     cls=LazyCommandGroup,
-    commands=_LazyCommands(_IMPORT_PATHS),
+    commands=LazyCommands(_IMPORT_PATHS),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
-@click.version_option(version(), "--version", "-V", prog_name="leveret")
+@click.option(
+    "--version",
+    "-V",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_version,
+    help="Show the version and exit.",
+)
 @click.option(
     "-A",
     "--app",

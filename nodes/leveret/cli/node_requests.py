@@ -1,8 +1,9 @@
-"""The errors of requests to a node. It imports little, for `leveret ctl ping`."""
+"""Blocking requests to a node, and their errors. It imports little, for `leveret ctl ping`."""
 
 from __future__ import annotations
 
 import contextlib
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,7 +14,23 @@ from leveret.cli.exits import (
     NodeUnreachable,
     OperationFailed,
 )
+from leveret.cli.reply_limits import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
+from leveret.management.socket_path import short_socket_path
 from leveret.node.members.init_request import init_advice, is_waiting_for_init
+
+
+def send_request(folder: Path, request: bytes) -> bytes:
+    """Send a request to the control socket in `folder`, and return the reply. Both are JSON."""
+    with translate_socket_errors(folder), socket.socket(socket.AF_UNIX) as control:
+        control.settimeout(REPLY_TIMEOUT_S)
+        with short_socket_path(folder) as path:
+            control.connect(path)
+        control.sendall(request + b"\n")
+        with control.makefile("rb") as replies:
+            reply = replies.readline(REPLY_BYTES_MAX)
+        if not reply.endswith(b"\n"):
+            raise ConnectionResetError("the node closed the connection")
+        return reply
 
 
 def command_error(kind: str, text: str, remedy: str = "") -> CommandError:

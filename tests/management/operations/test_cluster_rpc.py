@@ -10,12 +10,8 @@ import pytest
 import trio
 
 from leveret.management.operations.cluster_rpc import PEER_CHANNEL, ClusterRpc
-from leveret.management.operations.table import (
-    Arguments,
-    NoArguments,
-    OperationError,
-    OperationTable,
-)
+from leveret.management.operations.errors import OperationError
+from leveret.management.operations.table import Arguments, NoArguments, OperationTable
 from leveret.transport import NodeId
 from tests.consensus.mail import Net
 

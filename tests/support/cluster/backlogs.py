@@ -9,7 +9,7 @@ from pathlib import Path
 import pika
 
 from chaos.pika_load import Publisher
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Cluster
 from tests.support.waiting import WITHIN_S

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pika
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.queues.messages import MessageInfo
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.ctl import data_of

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.replies import ClusterStatus, NodeDigests
 from tests.support.nodes import LeveretProcess
 from tests.support.waiting import WITHIN_S

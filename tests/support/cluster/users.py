@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.management.operations.catalog_access import ChangeOutcome
 from tests.support.cluster.ctl import data_of
 from tests.support.nodes import LeveretProcess

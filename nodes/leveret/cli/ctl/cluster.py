@@ -1,4 +1,5 @@
-"""`leveret ctl cluster`, the commands that show and change the cluster."""
+"""The commands of `leveret ctl cluster` that change the cluster."""
+# ruff: noqa: D103 - a docstring would replace the help of the command's operation
 
 from __future__ import annotations
 
@@ -10,15 +11,15 @@ import click
 import trio
 from rich.progress import Progress
 
-from leveret.cli.control_client import call_node, call_node_blocking
-from leveret.cli.ctl.init import init
-from leveret.cli.ctl.node import show_cluster
+from leveret.cli.blocking_client import call_node_blocking
+from leveret.cli.control_client import call_node
+from leveret.cli.ctl.custom_commands import custom_command, flag_option
 from leveret.cli.ctl.tables import (
     new_console,
     print_rebalance_result,
     print_replica_moves,
 )
-from leveret.cli.ctl.target import CtlTarget, custom_command, flag_option, print_json
+from leveret.cli.ctl.target import CtlTarget, print_json
 from leveret.cli.exits import OperationFailed
 from leveret.cli.formatting import format_bytes
 from leveret.cli.output import echo_escaped
@@ -30,7 +31,6 @@ from leveret.management.operations.cluster.membership import (
     cluster_remove,
     cluster_token,
 )
-from leveret.management.operations.cluster.status import cluster_status
 from leveret.management.operations.replies import (
     ClusterStatus,
     ClusterToken,
@@ -44,33 +44,13 @@ from leveret.management.operations.replies import (
 )
 from leveret.node.plurals import Count
 
-SUBJECT: Final = "Nodes and cluster"
 POLL_INTERVAL_S: Final = 0.5
 REMOVAL_TIMEOUT_S: Final = 120.0
 YES_OPTION: Final = flag_option("--yes", "Do not ask for confirmation.")
 
 
-@click.group()
-def cluster() -> None:
-    """Show and change the cluster.
-
-    You can ask any node. It asks the others if necessary.
-
-    \b
-    Examples:
-      leveret ctl cluster status
-      leveret ctl cluster rebalance
-      leveret ctl cluster remove node-3
-    """  # noqa: D301 - click's marker against rewrapping
-
-
-@custom_command(cluster_status)
-def _status(target: CtlTarget) -> None:
-    show_cluster(target)
-
-
 @custom_command(cluster_transfer)
-def _transfer(target: CtlTarget, reply: TransferResult) -> None:
+def transfer(target: CtlTarget, reply: TransferResult) -> None:
     text = f"node {reply.now} leads group {reply.group}; before, it was node {reply.before}"
     if reply.before == reply.now:
         text = f"node {reply.now} is already the leader of group {reply.group}"
@@ -83,7 +63,7 @@ def _transfer(target: CtlTarget, reply: TransferResult) -> None:
     flag_option("--pause", "Keep all replicas where they are, until you use --resume."),
     flag_option("--resume", "Let the nodes move replicas again."),
 )
-def _rebalance(target: CtlTarget, *, plan: bool, pause: bool, resume: bool) -> None:
+def rebalance(target: CtlTarget, *, plan: bool, pause: bool, resume: bool) -> None:
     folder = target.any_member_folder()
     if pause or resume:
         if pause and resume:
@@ -116,7 +96,7 @@ def _rebalance(target: CtlTarget, *, plan: bool, pause: bool, resume: bool) -> N
     YES_OPTION,
     flag_option("--no-wait", "Do not wait until the node has left all groups."),
 )
-def _remove(target: CtlTarget, node: str, *, yes: bool, no_wait: bool) -> None:
+def remove(target: CtlTarget, node: str, *, yes: bool, no_wait: bool) -> None:
     folder = target.any_member_folder()
     as_json = target.as_json
     if not yes:
@@ -131,7 +111,7 @@ def _remove(target: CtlTarget, node: str, *, yes: bool, no_wait: bool) -> None:
 
 
 @custom_command(cluster_leave, YES_OPTION)
-def _leave(target: CtlTarget, *, yes: bool) -> None:
+def leave(target: CtlTarget, *, yes: bool) -> None:
     folder = target.node_folder()
     if not yes:
         click.confirm("Remove this node permanently?", abort=True, err=True)
@@ -153,7 +133,7 @@ def _leave(target: CtlTarget, *, yes: bool) -> None:
     ),
     omitted_arguments=("is_agreed",),
 )
-def _survive(target: CtlTarget, groups: tuple[int, ...], *, yes: bool) -> None:
+def survive(target: CtlTarget, groups: tuple[int, ...], *, yes: bool) -> None:
     folder = target.node_folder()
     survivor = call_node_blocking(
         folder, "cluster survive", ForceNewClusterResult, is_agreed=False, groups=list(groups)
@@ -192,7 +172,7 @@ def _survive(target: CtlTarget, groups: tuple[int, ...], *, yes: bool) -> None:
 
 
 @custom_command(cluster_add)
-def _add(target: CtlTarget, reply: JoinInfo) -> None:
+def add(target: CtlTarget, reply: JoinInfo) -> None:
     target.print_reply(reply, _print_join_guide)
 
 
@@ -217,12 +197,8 @@ def _print_join_guide(reply: JoinInfo) -> None:
 
 
 @custom_command(cluster_token)
-def _token(target: CtlTarget, reply: ClusterToken) -> None:
+def token(target: CtlTarget, reply: ClusterToken) -> None:
     target.print_result(reply, reply.token)
-
-
-for _command in (init, _status, _transfer, _rebalance, _remove, _leave, _survive, _add, _token):
-    cluster.add_command(_command)
 
 
 async def _wait_for_replica_moves(folder: Path, *, is_quiet: bool) -> None:

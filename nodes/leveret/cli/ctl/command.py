@@ -1,18 +1,20 @@
 """The `leveret ctl` command group."""
-# ruff: noqa: PLC0415 - `ping` must not wait for the import of all operations
+# ruff: noqa: PLC0415 - a command must not wait for the import of all operations
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections.abc import Iterator
 from difflib import get_close_matches
+from importlib import import_module
+from types import ModuleType
 from typing import Final
 
 import click
 
-from leveret.cli.ctl.options import (
-    url_options,
-)
-from leveret.cli.ctl.ping import ping
+from leveret.cli.ctl.index import MODULE_BY_COMMAND
+from leveret.cli.ctl.options import url_options
 
 NO_TRUNCATION_WIDTH: Final = 1000
 """A column width so large that click never truncates a command's name or description."""
@@ -28,36 +30,45 @@ SECTION_ORDER: Final = (
 """The order of the leading help sections, each identified by the first word of its title."""
 
 
-def _all_commands() -> Iterator[tuple[str, click.Command]]:
-    """Yield each command with the name of the module that determines its help section.
+def load_command(name: str) -> click.Command:
+    """Import the module that defines a command, and return the command."""
+    path = MODULE_BY_COMMAND[name]
+    module = sys.modules.get(path) or _import_for_good(path)
+    return next(one for one in _commands_in(module) if one.name == name)
 
-    Generated commands come first, so that hand-written commands are imported only if needed.
-    """
+
+def _import_for_good(path: str) -> ModuleType:
+    """Import a module, and hide its objects from the garbage collector. That saves a quarter."""
+    gc.disable()
+    try:
+        return import_module(path)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _commands_in(module: ModuleType) -> Iterator[click.Command]:
+    """Yield a module's hand-written commands, and then those of its operations."""
+    members = vars(module).values()
+    yield from (one for one in members if isinstance(one, click.Command))
+
     from leveret.cli.ctl.target import pass_target
     from leveret.management.click_commands import commands_of
-    from leveret.management.operations.registry import OPERATIONS, find_instances
+    from leveret.management.operations.operation import Operation
 
-    for operation in OPERATIONS.values():
-        for command in commands_of(operation, pass_target):
-            yield operation.function.__module__, command
-    seen: set[click.Command] = {ctl}
-    for module, command in find_instances(click.Command, "leveret.cli.ctl"):
-        if command not in seen:
-            seen |= {command, *getattr(command, "commands", {}).values()}
-            operation_of_command = OPERATIONS.get(command.name or "")
-            if operation_of_command:
-                yield operation_of_command.function.__module__, command
-            else:
-                yield module.__name__, command
+    for one in members:
+        if isinstance(one, Operation):
+            yield from commands_of(one, pass_target)
 
 
 def commands_by_subject() -> dict[str, list[click.Command]]:
     """Return all commands, grouped by help section and sorted by name."""
-    from leveret.management.operations.registry import help_heading_of
+    from leveret.management.operations.registry import OPERATIONS, help_heading_of
 
     found: dict[str, list[click.Command]] = {}
-    for module, command in sorted(_all_commands(), key=lambda pair: pair[1].name or ""):
-        found.setdefault(help_heading_of(module), []).append(command)
+    for name, module in sorted(MODULE_BY_COMMAND.items()):
+        subject_module = OPERATIONS[name].function.__module__ if name in OPERATIONS else module
+        found.setdefault(help_heading_of(subject_module), []).append(load_command(name))
     first = [title for word in SECTION_ORDER for title in found if title.startswith(word)]
     return {title: found[title] for title in (*first, *sorted(found))}
 
@@ -66,12 +77,10 @@ class _CtlGroup(click.Group):
     """A click group that lists its commands by section, with their full descriptions."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [one.name or "" for commands in commands_by_subject().values() for one in commands]
+        return sorted(MODULE_BY_COMMAND)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name == ping.name:
-            return ping
-        return next((one for _, one in _all_commands() if one.name == cmd_name), None)
+        return load_command(cmd_name) if cmd_name in MODULE_BY_COMMAND else None
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

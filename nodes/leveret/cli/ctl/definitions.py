@@ -10,7 +10,8 @@ from typing import Any, Final
 import click
 import msgspec
 
-from leveret.cli.ctl.target import CtlTarget, custom_command, json_text, print_json
+from leveret.cli.ctl.custom_commands import custom_command
+from leveret.cli.ctl.target import CtlTarget, json_text, print_json
 from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.management.operations.configuration.definitions import (
     ImportResult,

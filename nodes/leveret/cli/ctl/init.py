@@ -15,6 +15,7 @@ from leveret.node.members.init_request import is_waiting_for_init, request_init
 from leveret.node.members.membership import read_membership_at
 from leveret.storage import CorruptJournal
 
+SUBJECT: Final = "Nodes and cluster"
 POLL_INTERVAL_S: Final = 0.1
 START_TIMEOUT_S: Final = 60.0
 

@@ -1,4 +1,4 @@
-"""`leveret ctl await_startup`, `shutdown` and `cluster_status`, as in rabbitmqctl."""
+"""`leveret ctl await_startup` and `shutdown`, as in rabbitmqctl."""
 # ruff: noqa: TID251 - these commands block, and no simulator runs them
 
 from __future__ import annotations
@@ -8,15 +8,14 @@ from typing import Final
 
 import click
 
-from leveret.cli.control_client import call_node_blocking
-from leveret.cli.ctl.node import show_cluster
+from leveret.cli.blocking_client import call_node_blocking
+from leveret.cli.ctl.custom_commands import custom_command
 from leveret.cli.ctl.remote import UserRefused
-from leveret.cli.ctl.target import CtlTarget, custom_command, pass_target
+from leveret.cli.ctl.target import CtlTarget, pass_target
 from leveret.cli.exits import NodeUnreachable, OperationFailed
 from leveret.cli.node_discovery import is_running
 from leveret.management.operations.cluster.application import ApplicationState
 from leveret.management.operations.cluster.node import ping, status
-from leveret.management.operations.cluster.status import cluster_status as status_of_cluster
 
 SUBJECT: Final = "Nodes and cluster"
 POLL_INTERVAL_S: Final = 0.2
@@ -74,13 +73,3 @@ def shutdown(*, target: CtlTarget) -> None:
             raise OperationFailed("the node is still running; look at its log")
         time.sleep(POLL_INTERVAL_S)
     target.print_result(ApplicationState(state="stopped"), "the node has stopped")
-
-
-@custom_command(status_of_cluster, has_quiet=True)
-def cluster_status(target: CtlTarget) -> None:
-    """Show the nodes and leaders of the cluster, like `cluster status`.
-
-    Examples:
-      leveret ctl cluster_status
-    """
-    show_cluster(target)

@@ -7,7 +7,8 @@ from typing import Any, Final
 import click
 import msgspec
 
-from leveret.cli.ctl.target import CtlTarget, custom_command
+from leveret.cli.ctl.custom_commands import custom_command
+from leveret.cli.ctl.target import CtlTarget
 from leveret.cli.exits import OperationFailed
 from leveret.links import LINK_COMPONENTS
 from leveret.management.operations.accounts.limits import (

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 from pathlib import Path
 
 import click
@@ -11,9 +10,7 @@ import click
 from leveret.cli.ctl.options import chosen_remote, node_options, quiet_options
 from leveret.cli.exits import NodeUnreachable
 from leveret.cli.node_discovery import find_node
-from leveret.cli.node_requests import command_error, translate_socket_errors
-from leveret.cli.reply_limits import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
-from leveret.management.socket_path import short_socket_path
+from leveret.cli.node_requests import command_error, send_request
 
 
 @click.command()
@@ -31,7 +28,8 @@ def ping(
     if remote := chosen_remote(data_dir, node_name):
         answer = remote.run("ping", b"{}")
     else:
-        answer = _request_status(find_node(data_dir, node_name, accepts_any_member=True))
+        folder = find_node(data_dir, node_name, accepts_any_member=True)
+        answer = send_request(folder, b'{"do": "status"}')
     try:
         reply = json.loads(answer)
         if "error" in reply:
@@ -43,13 +41,3 @@ def ping(
         click.echo(json.dumps({"phase": phase}, indent=2))
     elif not quiet:
         click.echo("Ping succeeded")
-
-
-def _request_status(folder: Path) -> bytes:
-    with translate_socket_errors(folder), socket.socket(socket.AF_UNIX) as control:
-        control.settimeout(REPLY_TIMEOUT_S)
-        with short_socket_path(folder) as path:
-            control.connect(path)
-        control.sendall(b'{"do": "status"}\n')
-        with control.makefile("rb") as replies:
-            return replies.readline(REPLY_BYTES_MAX)

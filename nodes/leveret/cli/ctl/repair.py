@@ -15,12 +15,14 @@ import click
 import trio
 from rich.progress import Progress
 
-from leveret.cli.control_client import call_node, call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
+from leveret.cli.control_client import call_node
+from leveret.cli.ctl.custom_commands import custom_command, flag_option
 from leveret.cli.ctl.options import (
     require_local,
 )
 from leveret.cli.ctl.tables import new_console
-from leveret.cli.ctl.target import CtlTarget, custom_command, flag_option, print_json
+from leveret.cli.ctl.target import CtlTarget, print_json
 from leveret.cli.exits import DataUnusable, NodeUnreachable, OperationFailed
 from leveret.cli.formatting import format_bytes
 from leveret.cli.node_discovery import find_node, is_running, only_data_folder

@@ -18,7 +18,8 @@ from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import EMPTY_TABLE
 from leveret.cli.control_client import call_node
 from leveret.cli.ctl.backup import restore_or_fail
-from leveret.cli.ctl.target import CtlTarget, custom_command
+from leveret.cli.ctl.custom_commands import custom_command
+from leveret.cli.ctl.target import CtlTarget
 from leveret.cli.exits import DataUnusable, OperationFailed
 from leveret.management.operations.operation import vhost_option
 from leveret.management.operations.queues.restore import RestoredBatch, restore_messages

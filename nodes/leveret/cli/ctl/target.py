@@ -4,29 +4,27 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
-from typing import Any, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, NoReturn, ParamSpec, TypeVar
 
 import click
 import msgspec
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking, decode_or_fail
 from leveret.cli.ctl.options import (
     chosen_remote,
     node_options,
     quiet_options,
     require_local,
 )
-from leveret.cli.ctl.tables import new_console, new_table
 from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.cli.node_discovery import find_node
-from leveret.cli.node_requests import command_error
 from leveret.cli.output import echo_escaped
-from leveret.management.click_commands import build_handler_command
-from leveret.management.operations.operation import CommandHandler, Operation
-from leveret.management.operations.table import OperationError, decode_reply
 from leveret.node.escaping import escape_invisible, escape_invisible_json
+
+if TYPE_CHECKING:
+    from leveret.management.operations.operation import Operation
 
 
 def json_text(reply: object) -> str:
@@ -82,11 +80,7 @@ class CtlTarget:
         except UnicodeEncodeError:
             raise BadConfiguration("an argument isn't valid UTF-8; check its encoding") from None
         if self.remote is not None and operation.is_remote:
-            answer = self.remote.run(operation.name, encoded)
-            try:
-                return decode_reply(answer, operation.reply)
-            except OperationError as error:
-                raise command_error(error.kind, error.text, error.remedy) from None
+            return decode_or_fail(self.remote.run(operation.name, encoded), operation.reply)
         return call_node_blocking(
             self.any_member_folder(), operation.name, operation.reply, **arguments
         )
@@ -141,6 +135,8 @@ class CtlTarget:
             for row in chosen:
                 click.echo("\t".join(_format_tsv_cell(value) for value in row.values()))
         else:
+            from leveret.cli.ctl.tables import new_console, new_table  # noqa: PLC0415 - rich is slow to import
+
             # Keep the column names as headings, because users select columns by these names.
             table = new_table(*columns)
             for row in chosen:
@@ -186,27 +182,6 @@ def pass_target(command: Callable[..., None], *, has_quiet: bool = True) -> Call
         command(target=target, **arguments)
 
     return node_options(quiet_options(with_target) if has_quiet else with_target)
-
-
-def custom_command(
-    operation: Operation[..., Any],
-    *parameters: click.Parameter,
-    omitted_arguments: tuple[str, ...] = (),
-    has_quiet: bool = False,
-) -> Callable[[Callable[..., None]], click.Command]:
-    """Return a decorator that turns a function into the `ctl` command for `operation`.
-
-    Use it instead of the generated command if you need prompts, progress bars or files.
-    """
-    connect = partial(pass_target, has_quiet=has_quiet)
-    return lambda run: build_handler_command(
-        operation, CommandHandler(run, parameters, omitted_arguments), connect
-    )
-
-
-def flag_option(name: str, help_text: str) -> click.Option:
-    """Return a click option that is a boolean flag."""
-    return click.Option([name], is_flag=True, help=help_text)
 
 
 def _format_cell(value: object) -> str:

@@ -6,8 +6,9 @@ from typing import Final
 
 import click
 
+from leveret.cli.ctl.custom_commands import custom_command
 from leveret.cli.ctl.remote import UserRefused
-from leveret.cli.ctl.target import CtlTarget, custom_command
+from leveret.cli.ctl.target import CtlTarget
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.accounts.users import set_permissions
 from leveret.management.operations.configuration.virtual_hosts import list_vhosts

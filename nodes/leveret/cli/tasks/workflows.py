@@ -14,7 +14,7 @@ from urllib.parse import quote, urlencode
 import click
 import msgspec
 
-from leveret.cli.control_client import call_node_blocking
+from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.ctl.options import credential_options
 from leveret.cli.ctl.remote import RemoteNode
 from leveret.cli.exits import NodeUnreachable, VerificationFailed

@@ -23,17 +23,13 @@ from leveret.actors import paced
 from leveret.management.http.paging import list_response, select_columns
 from leveret.management.http.routing import Route
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, HttpError, HttpReply, not_found
 from leveret.management.operations.monitoring.overview import ClusterHistory
 from leveret.management.operations.operation import register_operations
 from leveret.management.operations.registry import OPERATIONS, find_instances, operations_in
 from leveret.management.operations.rows import Rows
-from leveret.management.operations.table import (
-    OperationError,
-    OperationTable,
-    Principal,
-    requests_from,
-)
+from leveret.management.operations.table import OperationTable, Principal, requests_from
 
 from . import event_stream, metrics, websockets
 from .oauth_login import OAuthLogin

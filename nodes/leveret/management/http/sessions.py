@@ -36,8 +36,9 @@ from leveret.catalog.model import CatalogModel, User
 from leveret.management.operations.access_rules import check_tag
 from leveret.management.operations.catalog_access import change_catalog_batch
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import HttpError, bad_request, read_body
-from leveret.management.operations.table import OperationError, Principal
+from leveret.management.operations.table import Principal
 from leveret.node.definitions.policies import ENDED_SESSION
 from leveret.transport.listener import is_loopback
 

@@ -23,10 +23,10 @@ from leveret.amqp.system_queues import system_mark
 from leveret.broker.outside_users import Rules
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.management.operations.direct_channel import DirectChannel, direct_channel
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, HttpError
 from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.queues.messages import BODY_BYTES_MAX, MessageInfo, peek
-from leveret.management.operations.table import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.events import (
     EXCHANGE,

@@ -25,6 +25,7 @@ from leveret.management.operations.direct_channel import (
     direct_channel,
     publish_refused_error,
 )
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import (
     BODY_BYTES_MAX,
     ApiCall,
@@ -44,7 +45,6 @@ from leveret.management.operations.queues.task_flow import (
 from leveret.management.operations.routing.publishing import publish, publish_as_caller
 from leveret.management.operations.rows import JsonObject, pick_fields
 from leveret.management.operations.sampling.rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
-from leveret.management.operations.table import OperationError
 from leveret.management.operations.task_limits import format_limit, reached_limits
 from leveret.task_protocol import states
 from leveret.task_protocol.calls import call_message

@@ -26,8 +26,9 @@ from leveret.task_protocol.histories.records import history_queue_name
 
 from .catalog_access import vhost_not_found
 from .context import NodeContext
+from .errors import OperationError
 from .replies import ClusterListing
-from .table import SUPERUSER, OperationError, Principal, current_principal
+from .table import SUPERUSER, Principal, current_principal
 
 Tag = Literal["administrator", "monitoring", "policymaker", "management"]
 

@@ -14,8 +14,8 @@ import trio
 from leveret.node.plurals import Count, were
 from leveret.task_protocol.bulk import BATCH_MAX, DEFAULT_RATE, Request, Selection
 
+from .errors import OperationError
 from .operation import CommandTarget, Operation
-from .table import OperationError
 
 R = TypeVar("R")
 

@@ -15,7 +15,8 @@ from leveret.node.definitions.merge import submit_all
 from leveret.node.plurals import Count
 
 from .context import NodeContext
-from .table import OperationError, current_origin
+from .errors import OperationError
+from .table import current_origin
 
 CHANGE_TIMEOUT_S: Final = 5.0
 READ_BARRIER_TIMEOUT_S: Final = 5.0

@@ -13,14 +13,9 @@ import trio
 
 from leveret.transport import NodeId, Peers, Requests, RequestType, Unreachable
 
-from .table import (
-    SUPERUSER,
-    OperationError,
-    OperationTable,
-    decode_reply,
-    encode_error,
-    encode_request,
-)
+from .encoding import decode_reply, encode_error, encode_request
+from .errors import OperationError
+from .table import SUPERUSER, OperationTable
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)

@@ -11,7 +11,7 @@ from leveret.transport import NodeId
 
 from .cluster_rpc import RemoteOperation
 from .context import NodeContext
-from .table import OperationError
+from .errors import OperationError
 
 T = TypeVar("T")
 

@@ -31,8 +31,9 @@ from leveret.broker.queues.protocol import GetOk
 from leveret.catalog.catalog import ChangeRefused
 
 from .context import NodeContext
+from .errors import ErrorKind, OperationError
 from .http_call import EMPTY_TABLE
-from .table import REQUEST_TIMEOUT_S, ErrorKind, OperationError, current_principal
+from .table import REQUEST_TIMEOUT_S, current_principal
 
 NOT_FOUND: Final = 404
 STREAM_PREFETCH: Final = 100

@@ -13,8 +13,9 @@ import msgspec
 from leveret.actors import Pacer, paced
 
 from .context import NodeContext
+from .errors import OperationError
 from .operation import Operation
-from .table import OperationError, OperationTable, Principal
+from .table import OperationTable, Principal
 
 if TYPE_CHECKING:  # Starlette is slow to import, and `leveret ctl` loads this module
     from starlette.requests import Request

@@ -11,7 +11,7 @@ import msgspec
 
 from leveret.actors import paced
 
-from .table import OperationError
+from .errors import OperationError
 
 if TYPE_CHECKING:
     from leveret.catalog.model import CatalogModel

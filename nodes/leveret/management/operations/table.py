@@ -1,4 +1,4 @@
-"""The table of operations by name, and the encoding of requests and replies.
+"""The table of operations by name.
 
 This module also enforces access checks and timeouts. It knows nothing about sockets or about what
 the operations do.
@@ -11,44 +11,23 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 import trio
 
-from leveret.amqp.escaping import escape_invalid_utf8
 from leveret.broker.announcements.audit import Origin
 from leveret.broker.outside_users import OutsideUser, Subject, settle
 from leveret.catalog.model import Queue
 from leveret.storage import SyncBarrier
 
+from .encoding import encode_error, encode_json
+from .errors import OperationError
+
 log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S: Final = 10.0
 """A request fails after this time, although changes that it started may still take effect."""
-
-ErrorKind = Literal[
-    "malformed", "not_found", "refused", "forbidden", "unavailable", "timeout", "internal"
-]
-"""The category of an `OperationError`.
-
-malformed: the request is invalid.
-not_found: the named object doesn't exist.
-refused: the action isn't allowed.
-forbidden: this user lacks permission.
-unavailable: the action isn't possible right now.
-timeout: the action didn't finish in time.
-internal: a bug in Leveret."""
-
-
-class OperationError(Exception):
-    """A failed request, with an explanation and a remedy for the operator."""
-
-    def __init__(self, kind: ErrorKind, text: str, *, remedy: str = "") -> None:
-        super().__init__(text)
-        self.kind = kind
-        self.text = text
-        self.remedy = remedy
 
 
 class Arguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -251,63 +230,3 @@ class OperationTable:
             return await settle(principal.subject, partial(entry.filter_reply, principal, reply))
         finally:
             current_principal.reset(before)
-
-
-class _ErrorReply(msgspec.Struct):
-    kind: ErrorKind
-    text: str
-    remedy: str = ""
-
-
-class _Reply(msgspec.Struct):
-    ok: msgspec.Raw = msgspec.Raw(b"null")
-    error: _ErrorReply | None = None
-
-
-def encode_request(operation_name: str, arguments: Mapping[str, object]) -> bytes:
-    """Encode a request for `OperationTable.handle_line`."""
-    return msgspec.json.encode({"do": operation_name, **arguments})
-
-
-def decode_reply(reply: bytes, reply_type: type[R]) -> R:
-    """Decode a reply and return its value.
-
-    Raises:
-        OperationError: the reply is an error, or this version can't decode it.
-    """
-    try:
-        decoded = msgspec.json.decode(reply, type=_Reply)
-        if decoded.error is None:
-            return msgspec.json.decode(decoded.ok, type=reply_type)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        remedy = "use the same version of `leveret` as the node"
-        raise OperationError(
-            "internal", f"the node's answer cannot be read: {error}", remedy=remedy
-        ) from None
-    error_reply = decoded.error
-    raise OperationError(error_reply.kind, error_reply.text, remedy=error_reply.remedy)
-
-
-def encode_error(error: OperationError) -> bytes:
-    """Encode an error reply."""
-    fields = {"kind": error.kind, "text": error.text, "remedy": error.remedy}
-    return encode_json({"error": fields})
-
-
-def encode_json(reply: object) -> bytes:
-    """Encode a reply as JSON, escaping any client-supplied bytes that aren't valid UTF-8."""
-    try:
-        return msgspec.json.encode(reply)
-    except UnicodeEncodeError:
-        return msgspec.json.encode(_escape_strings(msgspec.to_builtins(reply)))
-
-
-def _escape_strings(value: object) -> object:
-    match value:
-        case str():
-            return escape_invalid_utf8(value)
-        case list() | tuple():
-            return [_escape_strings(item) for item in value]
-        case dict():
-            return {_escape_strings(key): _escape_strings(item) for key, item in value.items()}
-    return value

@@ -17,7 +17,7 @@ from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.management.operations.catalog_access import change_catalog
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.task_index import ANY_GROUP
 from leveret.management.operations.workflows.step_tasks import missing_tasks
 from leveret.task_protocol.lifetimes import ABANDONED_S, CHORD_START_ARGUMENT

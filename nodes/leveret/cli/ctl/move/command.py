@@ -12,8 +12,9 @@ from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
+from leveret.cli.ctl.custom_commands import custom_command, flag_option
 from leveret.cli.ctl.tables import new_console, new_table
-from leveret.cli.ctl.target import CtlTarget, custom_command, flag_option
+from leveret.cli.ctl.target import CtlTarget
 from leveret.cli.exits import BadConfiguration
 from leveret.client.errors import ClientError
 from leveret.management.operations.configuration.virtual_hosts import list_vhosts

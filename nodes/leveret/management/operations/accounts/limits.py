@@ -21,10 +21,10 @@ from leveret.management.operations.catalog_access import (
     read_catalog_requiring,
 )
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.rows import Rows
-from leveret.management.operations.table import OperationError
 from leveret.node.definitions.limits import (
     USER_LIMITS,
     VHOST_LIMITS,

@@ -25,6 +25,7 @@ from leveret.management.operations.catalog_access import (
     user_not_found,
 )
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, ignore_not_found
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -34,7 +35,7 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.rows import JsonObject, Rows, find_row
-from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
+from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.node.definitions.export import export_users, user_json
 from leveret.node.definitions.schema import ImportContext, UserDefinition
 

@@ -21,6 +21,7 @@ from leveret.management.operations.access_rules import ADMINISTRATOR
 from leveret.management.operations.catalog_access import change_catalog
 from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import (
     ClusterToken,
@@ -29,7 +30,6 @@ from leveret.management.operations.replies import (
     LeavingNode,
     RemovedNode,
 )
-from leveret.management.operations.table import OperationError
 from leveret.transport import Address, NodeId
 from leveret.transport.listener import is_loopback
 

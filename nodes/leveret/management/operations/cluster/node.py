@@ -19,13 +19,13 @@ from leveret.consensus import GroupStatus
 from leveret.management.operations.access_rules import MANAGEMENT, MONITORING
 from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, HttpReply, bad_request
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import LocalGroupStatus, MemberLag, NodePhase, NodeStatus
 from leveret.management.operations.rows import JsonObject
 from leveret.management.operations.sampling.depths import led_totals, local_depths
-from leveret.management.operations.table import OperationError
 from leveret.node.configuration.units import WATERMARK
 from leveret.node.recent_log import LogEvent, recent_events
 from leveret.node.version import version
@@ -46,12 +46,7 @@ PROCESS_START_S: Final = 120.0
 
 @operation(access=MONITORING)
 async def status(context: NodeContext) -> NodeStatus:
-    """Show the state, resources and traffic of one node.
-
-    Examples:
-      leveret ctl status
-      leveret ctl status --node 2 --json
-    """
+    """Show the state, resources and traffic of one node."""
     ready, unacked = led_totals(await local_depths(context.services))
     brief = await brief_status(context)
     return msgspec.structs.replace(brief, messages_ready=ready, messages_unacked=unacked)

@@ -12,6 +12,7 @@ from leveret.catalog.model import Node, NodeVersion
 from leveret.management.operations.access_rules import MANAGEMENT
 from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import (
     ClusterStatus,
@@ -21,7 +22,6 @@ from leveret.management.operations.replies import (
     NodeInfo,
     NodeStatus,
 )
-from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
 from .node import brief_status
@@ -32,17 +32,7 @@ RPC_TIMEOUT_S: Final = 1.5
 
 @operation(name="cluster status", access=MANAGEMENT)
 async def cluster_status(context: NodeContext) -> ClusterStatus:
-    """Show the nodes and Raft groups, with each group's leader and lag.
-
-    Group 0 contains users, exchanges and queues, and the other groups contain messages. A group
-    without a leader does not work. It elects one within seconds when a majority of its members
-    is running.
-
-    Examples:
-      leveret ctl cluster status
-      leveret ctl cluster status --node node-2
-      leveret ctl cluster status --json | jq '.nodes[] | select(.is_up | not)'
-    """
+    """Show the nodes and Raft groups, with each group's leader and lag."""
     reported = await collect_statuses(context.rpc)
     groups = merge_group_statuses(reported, context)
     leads: dict[int, list[int]] = {}

@@ -19,6 +19,7 @@ from leveret.management.operations.catalog_access import (
     vhost_not_found,
 )
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import (
     JSON_VALUES_MAX,
     ApiCall,
@@ -28,7 +29,6 @@ from leveret.management.operations.http_call import (
 )
 from leveret.management.operations.operation import operation
 from leveret.management.operations.rows import JsonObject
-from leveret.management.operations.table import OperationError
 from leveret.node.definitions.export import export_catalog, export_vhost
 from leveret.node.definitions.files import decode_definitions, split_into_batches
 from leveret.node.definitions.merge import already_exists, without_replaced_policies

@@ -26,6 +26,7 @@ from leveret.management.operations.catalog_access import (
     read_catalog_requiring,
 )
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import (
     JsonObjectText,
     Option,
@@ -35,7 +36,7 @@ from leveret.management.operations.operation import (
 )
 from leveret.management.operations.problems.policies import problems_by_policy
 from leveret.management.operations.rows import map_cooperatively
-from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
+from leveret.management.operations.table import SUPERUSER, current_principal
 
 SUBJECT: Final = "Policies and processors"
 SLOW_MATCHES_MAX: Final = 100

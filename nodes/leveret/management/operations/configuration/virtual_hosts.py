@@ -19,12 +19,12 @@ from leveret.management.operations.catalog_access import (
     vhost_not_found,
 )
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import Option, VhostArgument, operation
 from leveret.management.operations.queues.balance import vhost_balance
 from leveret.management.operations.queues.listing import VirtualHostCounts, count_messages
 from leveret.management.operations.rows import JsonObject, Rows, find_row
-from leveret.management.operations.table import OperationError
 from leveret.node.definitions.schema import parse_tags
 
 from .global_parameters import move_global_parameters

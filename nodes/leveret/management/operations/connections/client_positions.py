@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from leveret.management.operations.access_rules import MONITORING
 from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
-from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
 if TYPE_CHECKING:

@@ -25,6 +25,7 @@ from leveret.management.operations.catalog_access import (
 )
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -35,7 +36,7 @@ from leveret.management.operations.operation import (
 )
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import JsonObject, Rows
-from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
+from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.node.definitions.policies import make_link_command
 
 from .holds import release_hold

@@ -10,8 +10,8 @@ from leveret.links import MOVE_PLAN
 from leveret.management.operations.access_rules import ADMINISTRATOR
 from leveret.management.operations.catalog_access import change_catalog_batch, read_catalog
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
-from leveret.management.operations.table import OperationError
 
 Parts = dict[str, dict[str, str]]
 """The parts of the plan, by name. Each is one parameter."""

@@ -20,6 +20,7 @@ from leveret.management.operations.catalog_access import (
 )
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import (
     CommandTarget,
     VhostArgument,
@@ -27,7 +28,7 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.replies import ClusterListing
-from leveret.management.operations.table import OperationError, current_principal
+from leveret.management.operations.table import current_principal
 from leveret.node.definitions.policies import make_processor_command
 from leveret.processors import PARAMETER_COMPONENT
 

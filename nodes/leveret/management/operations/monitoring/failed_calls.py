@@ -25,6 +25,7 @@ from leveret.management.operations.bulk import (
 )
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.problems.failure_records import (
@@ -40,7 +41,7 @@ from leveret.management.operations.queues.leaders import (
     run_as_leader,
 )
 from leveret.management.operations.rows import format_utc_time
-from leveret.management.operations.table import OperationError, Principal
+from leveret.management.operations.table import Principal
 from leveret.management.operations.tracing.search import CRITERION_LENGTH_MAX
 from leveret.node.configuration.units import SECONDS
 from leveret.task_protocol.bulk import BATCH_MAX, Selection

@@ -29,10 +29,11 @@ from leveret.broker.queues.actions.operator_actions import (
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import QueueAccess, check_tag
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
-from leveret.management.operations.table import OperationError, current_principal
+from leveret.management.operations.table import current_principal
 from leveret.node.definitions.json_tables import arguments_as_json
 from leveret.node.plurals import Count, were
 

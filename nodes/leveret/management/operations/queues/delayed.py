@@ -15,11 +15,11 @@ from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import ReadableQueueAccess
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import JsonObject
-from leveret.management.operations.table import OperationError
 
 from .leaders import run_as_leader
 from .messages import MessageInfo, list_delayed, peek_local_queue

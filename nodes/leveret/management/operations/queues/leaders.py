@@ -13,7 +13,7 @@ from leveret.catalog.model import Queue
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.cluster_rpc import RemoteOperation
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.errors import OperationError
 from leveret.transport import NodeId
 
 R = TypeVar("R")

@@ -37,6 +37,7 @@ from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.connections.clients import consumers_of
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import direct_channel
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import EMPTY_TABLE, ApiCall, bad_request, not_found
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -65,7 +66,6 @@ from leveret.management.operations.stats import (
     net_count,
     stats_json,
 )
-from leveret.management.operations.table import OperationError
 from leveret.node.definitions.json_tables import arguments_as_json
 from leveret.node.plurals import Count, were
 

@@ -21,8 +21,8 @@ from leveret.broker.queues.actions.message_groups import (
 from leveret.broker.queues.group_headers import encode_group_name
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
-from leveret.management.operations.table import OperationError
 from leveret.management.operations.task_limits import format_limit, reached_limits
 from leveret.node.plurals import Count, were
 from leveret.task_protocol.work_reports import AT_MOST, WorkReport

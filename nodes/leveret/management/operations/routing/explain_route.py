@@ -19,6 +19,7 @@ from leveret.broker.routing.router import RouterRegistry
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import EMPTY_TABLE, ApiCall
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -27,7 +28,6 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.queues.leaders import queue_not_found
-from leveret.management.operations.table import OperationError
 from leveret.node.definitions.json_tables import arguments_as_json
 
 from .exchanges import find_exchange

@@ -29,10 +29,11 @@ from leveret.management.operations.direct_channel import (
     direct_channel,
     publish_refused_error,
 )
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import BODY_BYTES_MAX, ApiCall, HttpError, bad_request
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.rows import JsonObject
-from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
+from leveret.management.operations.table import SUPERUSER, current_principal
 
 from .exchanges import exchange_name_from_path
 

@@ -14,6 +14,7 @@ from leveret.broker.queues.actions.peek import PEEK_BYTES_MAX, PEEK_MESSAGES_MAX
 from leveret.broker.queues.actions.search import SearchStep
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.queues.actions import (
@@ -32,7 +33,6 @@ from leveret.management.operations.queues.messages import (
     MessageInfo,
     describe_messages,
 )
-from leveret.management.operations.table import OperationError
 from leveret.node.configuration.units import SECONDS, SIZE
 from leveret.node.plurals import Count, agree, were
 

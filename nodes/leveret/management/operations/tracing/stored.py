@@ -20,8 +20,8 @@ from leveret.broker.tracing.fingerprints import parse_fingerprint
 from leveret.catalog.model import Queue
 from leveret.consensus.entries import payload_timestamp
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.leaders import run_as_leader
-from leveret.management.operations.table import OperationError
 from leveret.management.operations.workflows.history import is_run, read_history_messages
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.timeline import failure_reason

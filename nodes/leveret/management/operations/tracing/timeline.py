@@ -34,13 +34,9 @@ from leveret.management.operations.access_rules import (
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import direct_channel
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, Option, operation
-from leveret.management.operations.table import (
-    SUPERUSER,
-    OperationError,
-    Principal,
-    current_principal,
-)
+from leveret.management.operations.table import SUPERUSER, Principal, current_principal
 from leveret.management.operations.workflows.history import is_run
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.names import RESULT_STREAM

@@ -26,6 +26,7 @@ from leveret.management.operations.bulk import (
 )
 from leveret.management.operations.catalog_access import change_catalog, read_catalog_requiring
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -34,7 +35,6 @@ from leveret.management.operations.operation import (
     VhostArgument,
     operation,
 )
-from leveret.management.operations.table import OperationError
 from leveret.node.configuration.units import SECONDS
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 from leveret.task_protocol.histories import records

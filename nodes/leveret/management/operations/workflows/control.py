@@ -17,6 +17,7 @@ from leveret.catalog.model import Queue
 from leveret.extensions.run_states import GetRunState
 from leveret.management.operations.access_rules import WorkflowRunAccess
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import (
     CommandTarget,
     JsonText,
@@ -25,7 +26,6 @@ from leveret.management.operations.operation import (
     VhostArgument,
     operation,
 )
-from leveret.management.operations.table import OperationError
 from leveret.management.task_services.workflows.step_revocation import revoke_steps
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History

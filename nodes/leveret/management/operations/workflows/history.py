@@ -17,9 +17,9 @@ from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import WorkflowRunAccess
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
-from leveret.management.operations.table import OperationError
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record

@@ -8,7 +8,7 @@ from leveret.amqp import Properties
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.errors import OperationError
 from leveret.task_protocol.histories.records import Record
 
 

@@ -10,7 +10,7 @@ from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import may_use_queue
 from leveret.management.operations.bulk import repeat_through_failover
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.errors import OperationError
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record

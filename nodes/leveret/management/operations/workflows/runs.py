@@ -17,6 +17,7 @@ from leveret.management.operations.access_rules import ReadableQueueAccess, Work
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import (
     CommandTarget,
     Option,
@@ -26,7 +27,6 @@ from leveret.management.operations.operation import (
 )
 from leveret.management.operations.queues.leaders import ask_queue_actor
 from leveret.management.operations.rows import format_utc_time
-from leveret.management.operations.table import OperationError
 from leveret.node.plurals import Count, agree
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.progress import StepGroup, Wait, group_steps

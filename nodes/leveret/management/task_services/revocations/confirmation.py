@@ -20,8 +20,8 @@ from leveret.broker.queues.messages import LocalConsumer
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
-from leveret.management.operations.table import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER

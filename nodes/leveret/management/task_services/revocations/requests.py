@@ -14,7 +14,7 @@ from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
 from leveret.broker.stream_keys import KEY_BYTES_MAX
 from leveret.extensions import revocations
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.errors import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.ids import is_generated_id
 from leveret.task_protocol.revocations import REUSE_AFTER_S, stamp_keys

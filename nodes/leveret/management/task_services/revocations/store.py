@@ -24,9 +24,9 @@ from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.commands import DeclareBuiltInQueue
 from leveret.extensions.revocations import Hashes
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
-from leveret.management.operations.table import OperationError
 from leveret.task_protocol.names import (
     RESULT_STREAM,
     REVOCATION_STREAM,

@@ -32,9 +32,9 @@ from leveret.extensions.resumption import digest_of
 from leveret.management.operations.call_index import keys_of
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import run_as_leader
-from leveret.management.operations.table import OperationError
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX

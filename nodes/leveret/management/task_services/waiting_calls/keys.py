@@ -24,9 +24,9 @@ from leveret.catalog.model import Queue
 from leveret.extensions.resumption import digest_of
 from leveret.extensions.waiting_calls import CheckedKey, CheckKey
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
-from leveret.management.operations.table import OperationError
 from leveret.management.task_services.revocations.store import pass_barrier
 from leveret.management.task_services.revocations.waiting_calls import find_calls
 from leveret.task_protocol.locks import OWNER_ARGUMENT, owner_hash

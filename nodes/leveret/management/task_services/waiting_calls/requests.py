@@ -10,8 +10,8 @@ from leveret.amqp import errors
 from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
 from leveret.extensions import waiting_calls
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.leaders import LeaderTooOld
-from leveret.management.operations.table import OperationError
 
 from .keys import check_key
 

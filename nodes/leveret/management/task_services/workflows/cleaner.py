@@ -20,7 +20,7 @@ from leveret.broker.queues.actions.operator_actions import LeaderBusy
 from leveret.catalog.commands import Created, Deleted, Event, Restored
 from leveret.catalog.model import Binding, Queue
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.workflows.history import read_local_record
 from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.storage import StorageError

@@ -14,9 +14,9 @@ from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.management.operations.catalog_access import change_catalog
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import RETRY_DELAY_S, call_queue_leader
-from leveret.management.operations.table import OperationError
 from leveret.management.operations.workflows.history import HistoryMessage, load_history
 from leveret.management.operations.workflows.publishing import publish_records
 from leveret.management.operations.workflows.runs import listed_run_state

@@ -22,12 +22,12 @@ from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.model import Queue
 from leveret.management.operations.catalog_access import read_catalog
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.leaders import (
     ask_queue_actor,
     call_queue_leader,
     run_as_leader,
 )
-from leveret.management.operations.table import OperationError
 from leveret.management.operations.workflows.history import HistoryMessage, is_run
 from leveret.management.operations.workflows.publishing import publish_messages
 from leveret.management.operations.workflows.runs import listed_run_state

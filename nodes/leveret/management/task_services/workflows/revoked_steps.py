@@ -22,8 +22,8 @@ from leveret.amqp.errors import AmqpError
 from leveret.catalog.model import Queue
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.leaders import call_queue_leader
-from leveret.management.operations.table import OperationError
 from leveret.management.operations.task_index import FRESH_S
 from leveret.management.operations.workflows.history import is_run, load_history
 from leveret.management.operations.workflows.publishing import publish_records

@@ -21,9 +21,9 @@ from leveret.catalog.model import Queue
 from leveret.extensions.run_states import GetRunState, RunState
 from leveret.management.operations.cluster_rpc import CONCURRENT_REQUESTS_MAX
 from leveret.management.operations.context import KnownRunState, NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader
-from leveret.management.operations.table import OperationError
 from leveret.management.operations.workflows.history import load_history, read_local_record
 from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.task_protocol.histories import records

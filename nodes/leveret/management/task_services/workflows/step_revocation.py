@@ -18,7 +18,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.catalog.model import Queue
 from leveret.extensions.revocations import KEYS_MAX, Revoke
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.workflows.history import is_run, load_history
 from leveret.management.operations.workflows.publishing import publish_records
 from leveret.management.task_services.revocations.requests import serve_revocations

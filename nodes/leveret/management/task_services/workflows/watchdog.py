@@ -35,9 +35,9 @@ from leveret.catalog.commands import (
 from leveret.catalog.model import Binding, Queue
 from leveret.management.operations.catalog_access import change_catalog_batch, read_catalog
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.leaders import ask_queue_actor, call_queue_leader
 from leveret.management.operations.queues.message_groups import GROUPS_LISTED_MAX, list_local_groups
-from leveret.management.operations.table import OperationError
 from leveret.management.operations.workflows.history import is_run, load_history, read_local_record
 from leveret.management.operations.workflows.publishing import publish_records
 from leveret.management.operations.workflows.runs import listed_run_state

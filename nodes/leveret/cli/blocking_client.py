@@ -1,0 +1,29 @@
+"""Runs operations on a node from synchronous code, without importing trio."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TypeVar
+
+from leveret.cli.node_requests import command_error, send_request
+from leveret.management.operations.encoding import decode_reply, encode_request
+from leveret.management.operations.errors import OperationError
+
+R = TypeVar("R")
+
+
+def call_node_blocking(
+    folder: Path, operation_name: str, reply_type: type[R], **arguments: object
+) -> R:
+    """Run one operation on the node in `folder`, raising `CommandError` on failure."""
+    return decode_or_fail(
+        send_request(folder, encode_request(operation_name, arguments)), reply_type
+    )
+
+
+def decode_or_fail(reply: bytes, reply_type: type[R]) -> R:
+    """Return the value of a reply, or raise its error as a `CommandError`."""
+    try:
+        return decode_reply(reply, reply_type)
+    except OperationError as error:
+        raise command_error(error.kind, error.text, error.remedy) from None

@@ -1,0 +1,28 @@
+"""The error of an operation."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+ErrorKind = Literal[
+    "malformed", "not_found", "refused", "forbidden", "unavailable", "timeout", "internal"
+]
+"""The category of an `OperationError`.
+
+malformed: the request is invalid.
+not_found: the named object doesn't exist.
+refused: the action isn't allowed.
+forbidden: this user lacks permission.
+unavailable: the action isn't possible right now.
+timeout: the action didn't finish in time.
+internal: a bug in Leveret."""
+
+
+class OperationError(Exception):
+    """A failed request, with an explanation and a remedy for the operator."""
+
+    def __init__(self, kind: ErrorKind, text: str, *, remedy: str = "") -> None:
+        super().__init__(text)
+        self.kind = kind
+        self.text = text
+        self.remedy = remedy
