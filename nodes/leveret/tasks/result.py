@@ -20,7 +20,7 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import EXTENDED_FIELDS, TaskMeta
 from leveret.tasks.support.unused_keywords import check_unused
 
-from . import endpoint, states
+from . import states
 from .endpoint.async_bridge import await_future
 from .endpoint.deadlines import BrokerTimeout, Deadline
 from .endpoint.result_cache import decoded_result, discarded_error
@@ -697,7 +697,7 @@ class GroupResult(ResultSet[T]):
         app: Endpoint | None = None,
     ) -> GroupResult[Any] | None:
         """Return the group that was saved under this ID, or None."""
-        if isinstance(backend, endpoint.Endpoint):
+        if hasattr(backend, "broker_backend"):  # an app
             backend, app = None, backend
         store = backend or _resolve_app(cls, app).broker_backend
         restored: GroupResult[Any] | None = store.restore_group(id_text(id))

@@ -30,7 +30,7 @@ from .config.crontab_fields import (
 from .exceptions import ImproperlyConfigured
 from .protocol.message import to_utc
 from .runtime.current import current_app
-from .utils.time import humanize_seconds, maybe_make_aware, remaining
+from .support.time_math import humanize_seconds, maybe_make_aware, remaining
 
 if TYPE_CHECKING:
     from leveret.tasks import App

@@ -25,17 +25,17 @@ from typing import (
 
 from leveret.task_protocol.ids import id_text
 
-from .calls.checks import check_call
-from .calls.destinations import destination_for
+from .calls.checks import check_call, round_trip_arguments
 from .calls.message_groups import check_task_limits
 from .calls.options import check_time_limits
+from .calls.outbox.on_commit import send_on_commit
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
 from .config import dialects
 from .config.limits import read_shared_limits
 from .config.task_options import warn_about_options
 from .endpoint.async_bridge import run_in_thread
 from .exceptions import ImproperlyConfigured
-from .execution.eager import round_trip_arguments, run_eagerly
+from .execution.eager import run_eagerly
 from .execution.runner import Replaced
 from .runtime.batches import enable_batches
 from .runtime.context import Context, RequestStack
@@ -60,52 +60,6 @@ if TYPE_CHECKING:
 
     V = typing_extensions.TypeVar("V", default=None)
     _Outcomes = Sequence[V | Exception] | None
-
-
-class Outbox(Protocol):
-    """Stores a call in the current transaction, and sends it after the commit."""
-
-    def __call__(
-        self,
-        app: App,
-        task: Signature,
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-        *,
-        using: str | None = None,
-        **options: Any,
-    ) -> Any: ...
-
-
-_outboxes: Final[list[Outbox]] = []
-"""The registered outboxes. `leveret.tasks.django` adds one, and the last one is used."""
-
-
-def register_outbox(outbox: Outbox) -> None:
-    """Set the outbox that `apply_async_on_commit` uses."""
-    _outboxes.append(outbox)
-
-
-def send_on_commit(
-    app: Any,
-    call: Signature,
-    send: Callable[[], object],
-    /,
-    *,
-    using: str | None = None,
-    **options: Any,
-) -> object:
-    """Store a call in Django's outbox, and return its result.
-
-    Without an outbox, call `send` after the commit, and return None.
-    """
-    from django.db import transaction  # noqa: PLC0415 - only in its projects
-
-    if _outboxes and not app.conf.task_always_eager:
-        store = partial(_outboxes[-1], app, call, using=using, **options)
-        return destination_for(app).call_once(app, call, store)
-    transaction.on_commit(send, using=using)
-    return None
 
 
 class _AppAttribute:

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import datetime, tzinfo
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from types import SimpleNamespace
 from typing import (
     TYPE_CHECKING,
@@ -47,11 +47,11 @@ from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import Control
 from leveret.tasks.endpoint import Endpoint
 from leveret.tasks.endpoint.unique_keys import key_text
-from leveret.tasks.events import Events
 from leveret.tasks.exceptions import NotRegistered
 from leveret.tasks.execution import eager
 from leveret.tasks.execution.builtin_tasks import BUILTIN_TASKS
 from leveret.tasks.result import AsyncResult, GroupResult, ResultSet
+from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.current import (
     current_app,
     current_task,
@@ -75,12 +75,9 @@ from leveret.tasks.task import (
     rebase_task,
     task_from_function,
 )
-from leveret.tasks.utils.imports import symbol_by_name
 from leveret.tasks.workflows import Flow, Workflow
 from leveret.tasks.workflows.options import Duration
 
-from .amqp import AMQP
-from .connections import Connections
 from .log import Logging
 
 P = ParamSpec("P")
@@ -104,6 +101,7 @@ _UNSUPPORTED_ARGUMENTS: Final = ("amqp", "control", "events", "fixups", "loader"
 """The arguments with which a project replaces parts of Celery's app."""
 _BUILT_IN_AMQP: Final = "leveret.tasks.backends.celery_amqp:AMQP"
 """Makes Celery wait for a group's confirms together, as Leveret always does."""
+_STEP_TASKS_MAX: Final = 1024
 _ENTRY_DIGEST_LENGTH: Final = 16
 """How much of the hash of its hidden arguments goes into the name of a schedule's entry."""
 
@@ -182,7 +180,7 @@ class App(Endpoint):
 
     task_cls: type[Task[..., Any, Any]] | str = Task
     """The base class of the tasks, or its import path until the class is first needed."""
-    log_cls = "leveret.tasks.app.log:Logging"
+    log_cls: type[Logging] | str = "leveret.tasks.app.log:Logging"
     finalized = False
     _is_annotation_pending = False
     _is_importing = False
@@ -227,11 +225,10 @@ class App(Endpoint):
         self._limit_sizes: dict[str, object] = {}
         self._lifespan = Lifespan(conf)
         self.workflows: dict[str, Workflow[..., Any]] = {}
+        self._task_for_step = lru_cache(_STEP_TASKS_MAX)(self._create_step_task)
         _apps.add(self)
-        self._connections = Connections(self)
         self.control = Control(self)
         self.timetable = DynamicSchedule(self)
-        self.events = Events(self)
         self.namespace = namespace
         self.cleanups: list[Callable[[], object]] = []
         """Functions that remove expired results from stores other than the broker."""
@@ -309,7 +306,8 @@ class App(Endpoint):
     def close(self) -> None:
         """Close the connection to the broker. After eager calls, run the shutdown hooks first."""
         self._lifespan.stop_thread()
-        self._connections.close()
+        if "_connections" in vars(self):
+            self._connections.close()
         super().close()
 
     def _send_after_configure(self) -> None:
@@ -453,9 +451,18 @@ class App(Endpoint):
         return self.broker_backend
 
     @cached_property
-    def amqp(self) -> AMQP:
+    def amqp(self) -> Any:
         """The app's queues and routes, as in Celery."""
-        return AMQP(self)
+        return import_by_name("leveret.tasks.app.amqp:AMQP")(self)
+
+    @cached_property
+    def events(self) -> Any:
+        """The classes that send and receive events, as in Celery."""
+        return import_by_name("leveret.tasks.events:Events")(self)
+
+    @cached_property
+    def _connections(self) -> Any:
+        return import_by_name("leveret.tasks.app.connections:Connections")(self)
 
     @property
     def current_task(self) -> Any:
@@ -467,7 +474,8 @@ class App(Endpoint):
     @cached_property
     def log(self) -> Logging:
         """Helpers that set up logging, for programs that run a worker or a scheduler themselves."""
-        logging_class: type[Logging] = symbol_by_name(self.log_cls)
+        kind = self.log_cls
+        logging_class: type[Logging] = import_by_name(kind) if isinstance(kind, str) else kind
         return logging_class(self)
 
     @property
@@ -811,6 +819,14 @@ class App(Endpoint):
         for name, (function, options) in _task_definitions.items():
             if name not in self.tasks:
                 self._register(task_from_function(function, {"base": self.Task, **options}))
+
+    def _create_step_task(self, name: str) -> Task[..., Any, Any]:
+        """Return the unregistered task that handlers and log formats see for a step or a run."""
+        base = self.Task if tenants.is_used() else Task  # its handlers call methods of that class
+        options = {"base": base, "name": name, "ignore_result": True, "is_workflow_step": True}
+        task = task_from_function(lambda: None, options)
+        task._app = self
+        return task
 
     def _register(self, task: Task[..., Any, Any]) -> Task[..., Any, Any]:
         existing = self.tasks.get(task.name)

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from leveret.tasks.compat.celery_alias import install_if_requested
+from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.support.discovery import alias_main_module, main_module_name
 
@@ -32,7 +32,7 @@ def find_app(name: str | None) -> App:
     Raises:
         ImproperlyConfigured: no app was found.
     """
-    install_if_requested()
+    import_by_name("leveret.tasks.compat.celery_alias:install_if_requested")()
     name = name or os.environ.get(APP_ENV_VARIABLE)
     if not name:
         raise ImproperlyConfigured(

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from leveret.client.type_tags import is_builtin
+from leveret.client.type_tags import TYPES_HEADER, is_builtin
 from leveret.tasks.canvas import chain, chord, group, leaf_tasks
 from leveret.tasks.config import dialects
-from leveret.tasks.execution.eager import round_trip_arguments
+from leveret.tasks.config.task_options import resolve_option
+from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.times import TIME_OPTIONS, check_time_options
 from leveret.tasks.signature import Signature, as_list
 
@@ -16,6 +17,7 @@ from .options import validate_options
 
 if TYPE_CHECKING:
     from leveret.tasks import App
+    from leveret.tasks.runtime.runnable import RunnableTask
 
 _CHECKED_OPTIONS: Final = frozenset({*TIME_OPTIONS, "link", "link_error"})
 
@@ -81,3 +83,27 @@ def _check_arguments(app: App, call: Mapping[str, Any]) -> None:
     if task is not None and task._converts_arguments:
         args = call["args"] if call.get("immutable") else (None, *call["args"])
         round_trip_arguments(app, task, args, call["kwargs"], call["options"])
+
+
+def round_trip_arguments(
+    app: App,
+    task: RunnableTask[..., Any, Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+) -> Any:
+    """Serialize and deserialize a call's arguments, so that they look as they would in a worker.
+
+    Raises:
+        TypeError, ValueError: they cannot be serialized, or a time has no zone.
+    """
+    check_time_options(options)
+    serializer = options.get("serializer") or resolve_option(task, "serializer", app.conf)
+    sent = [list(args), dict(kwargs)]
+    encoded = serialization.encode(sent, serializer, is_call=True)
+    content_type, _, body = encoded
+    types = serialization.type_headers(sent, encoded).get(TYPES_HEADER)
+    arrived = serialization.decode(content_type, body, frozenset({content_type}), types)
+    if types:
+        task._check_arrival(sent, arrived)
+    return arrived

@@ -25,8 +25,8 @@ from leveret.tasks.protocol.times import TIME_OPTIONS, check_time
 from leveret.tasks.routing import Exchange, Queue
 from leveret.tasks.signals import Signal, after_task_publish, before_task_publish
 from leveret.tasks.signature import Signature, as_list
+from leveret.tasks.support.time_math import utcoffset
 from leveret.tasks.support.unused_keywords import warn_once
-from leveret.tasks.utils.time import utcoffset
 
 from .defaults import CallDefaults, call_defaults
 from .message_groups import group_headers

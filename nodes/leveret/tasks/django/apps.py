@@ -6,8 +6,8 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.db.backends.signals import connection_created
 
+from leveret.tasks.calls.outbox.on_commit import register_outbox
 from leveret.tasks.calls.outbox.starts import search_providers
-from leveret.tasks.task import register_outbox
 
 
 class LeveretConfig(AppConfig):

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from leveret.client.blocking.waits import run_within
@@ -38,15 +38,17 @@ from .batch import OutgoingBatch, OutgoingMessage
 from .deadlines import Deadline
 from .direct_reply import result_store_wait_s
 from .end_refresh import EndRefresher
-from .loop_transport import LoopTransport
 from .result_cache import SMALL_RESULT_BYTES_MAX, ResultCache, state_message, unreadable_end
 from .result_queue import DELETE_HEADER, choose_result_queue
 from .result_store import StoredMessages, delete_result, read_after, read_stored, start_index
 from .result_watcher import L, ResultWatcher
 from .state_listeners import RECENT_STATES, AwaitedTask, FollowedTask
-from .transport import Transport
-from .transports import AppSettings, Transports
 from .urls import DJANGO_DB, external_backend, is_shared_with_celery, results_enabled
+
+if TYPE_CHECKING:
+    from .loop_transport import LoopTransport
+    from .transport import Transport
+    from .transports import AppSettings, Transports
 
 log = logging.getLogger("leveret.tasks.endpoint")
 

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Protocol, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self
 from weakref import finalize
 
 import trio
@@ -21,8 +21,10 @@ from leveret.tasks import states
 from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
 
 from .async_bridge import await_future
-from .endpoint import Endpoint
 from .state_listeners import FollowedTask
+
+if TYPE_CHECKING:
+    from .endpoint import Endpoint
 
 
 @dataclass(frozen=True)

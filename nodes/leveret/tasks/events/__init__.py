@@ -39,9 +39,9 @@ from leveret.tasks.endpoint.given_connections import channel_for
 from leveret.tasks.protocol import serialization
 from leveret.tasks.runtime.current import app_or_default
 from leveret.tasks.support.introspection import is_from_kombu
+from leveret.tasks.support.time_math import utcoffset
 from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.nodenames import anon_nodename
-from leveret.tasks.utils.time import utcoffset
 
 if TYPE_CHECKING:
     from leveret.client.blocking import Channel, Deliveries

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 import trio
 from outcome import Error, Outcome, capture
 
-from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
+from leveret.tasks.calls.checks import round_trip_arguments
 from leveret.tasks.canvas import (
     GROUP_ONLY_OPTIONS,
     add_end_options,
@@ -35,13 +35,10 @@ from leveret.tasks.canvas import (
     split_options,
 )
 from leveret.tasks.config.configuration import import_by_name
-from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint import shared_loop
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ChordError
-from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.protocol.times import check_time_options
 from leveret.tasks.result import AnyResult, EagerResult, GroupResult
 from leveret.tasks.results.base import root_result
 from leveret.tasks.runtime.current import current_call
@@ -234,30 +231,6 @@ def run_eagerly(
         for callback in as_list(options.get("link")):
             apply(maybe_signature(callback, app), (task_result.value,))
     return result
-
-
-def round_trip_arguments(
-    app: App,
-    task: RunnableTask[..., Any, Any],
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    options: Mapping[str, Any],
-) -> Any:
-    """Serialize and deserialize a call's arguments, so that they look as they would in a worker.
-
-    Raises:
-        TypeError, ValueError: they cannot be serialized, or a time has no zone.
-    """
-    check_time_options(options)
-    serializer = options.get("serializer") or resolve_option(task, "serializer", app.conf)
-    sent = [list(args), dict(kwargs)]
-    encoded = serialization.encode(sent, serializer, is_call=True)
-    content_type, _, body = encoded
-    types = serialization.type_headers(sent, encoded).get(TYPES_HEADER)
-    arrived = serialization.decode(content_type, body, frozenset({content_type}), types)
-    if types:
-        task._check_arrival(sent, arrived)
-    return arrived
 
 
 def _prepare_result_storage(app: App, task: RunnableTask[..., Any, Any]) -> bool:

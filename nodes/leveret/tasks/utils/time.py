@@ -14,6 +14,13 @@ from leveret.common.backoff import doubled
 from leveret.tasks.config.crontab_fields import weekday, yearmonth
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.config.timezones import local_timezone_name
+from leveret.tasks.support.time_math import (
+    delta_resolution,
+    humanize_seconds,
+    maybe_make_aware,
+    remaining,
+    utcoffset,
+)
 
 __all__ = [
     "LocalTimezone",
@@ -94,66 +101,9 @@ def maybe_timedelta(delta: float | timedelta | None) -> timedelta | None:
     return timedelta(seconds=delta) if isinstance(delta, int | float) else delta
 
 
-def delta_resolution(moment: datetime, delta: timedelta) -> datetime:
-    """Truncate a time to days, hours or minutes: the largest unit that fits in `delta`.
-
-    Examples:
-        >>> delta_resolution(datetime(2030, 1, 2, 7, 30, 5), timedelta(hours=2)).isoformat()
-        '2030-01-02T07:00:00'
-    """
-    if delta >= timedelta(days=1):
-        return moment.replace(hour=0, minute=0, second=0, microsecond=0)
-    if delta >= timedelta(hours=1):
-        return moment.replace(minute=0, second=0, microsecond=0)
-    if delta >= timedelta(minutes=1):
-        return moment.replace(second=0, microsecond=0)
-    return moment
-
-
-def remaining(
-    start: datetime,
-    ends_in: timedelta,
-    now: datetime | None = None,
-    relative: bool = False,  # noqa: FBT001, FBT002 - as in Celery
-) -> timedelta:
-    """Return the time from now until `start + ends_in`.
-
-    If `relative` is true, the end time is first truncated with `delta_resolution`.
-    """
-    end = start + ends_in
-    if isinstance(ends_in, timedelta) and not (relative and ends_in.days):
-        end = (start.astimezone(UTC) + ends_in).astimezone(start.tzinfo)  # elapsed time
-    if relative:
-        end = delta_resolution(end, ends_in).replace(microsecond=0)
-    return end.astimezone(UTC) - (now or datetime.now(UTC)).astimezone(UTC)
-
-
 def rate(written: str | float | None) -> float:
     """Convert a rate such as `100/m` or `0.5/s` to a number per second. 0 means unlimited."""
     return parse_rate(written) or 0
-
-
-_UNITS: Final = (("day", 86_400), ("hour", 3600), ("minute", 60), ("second", 1))
-
-
-def humanize_seconds(
-    secs: float,
-    prefix: str = "",
-    sep: str = "",
-    now: str = "now",
-    microseconds: bool = False,  # noqa: FBT001, FBT002 - as in Celery
-) -> str:
-    """Format a duration in seconds as readable text.
-
-    Examples:
-        >>> humanize_seconds(60), humanize_seconds(7200, "in", " "), humanize_seconds(0)
-        ('1.00 minute', 'in 2.00 hours', 'now')
-    """
-    for unit, seconds in _UNITS:
-        if secs >= seconds:
-            count = f"{secs / seconds:.2f}"
-            return f"{prefix}{sep}{count} {unit}{'' if count == '1.00' else 's'}"
-    return f"{prefix}{sep}{secs:.2f} seconds" if microseconds and secs > 0 else now
 
 
 def maybe_iso8601(moment: datetime | str | None) -> datetime | None:
@@ -183,18 +133,6 @@ def to_utc(moment: datetime) -> datetime:
     return make_aware(moment, timezone.utc)
 
 
-def maybe_make_aware(
-    moment: datetime,
-    tz: tzinfo | None = None,
-    naive_as_utc: bool = True,  # noqa: FBT001, FBT002 - as in Celery
-) -> datetime:
-    """Make a naive datetime aware, in `tz`. By default, its value is interpreted as UTC."""
-    if not is_naive(moment):
-        return moment
-    zone = tz or timezone.utc
-    return to_utc(moment).astimezone(zone) if naive_as_utc else make_aware(moment, zone)
-
-
 class ffwd:  # noqa: N801 - Celery's name
     """An offset that moves a datetime to the given fields, such as Monday at 7:00.
 
@@ -217,11 +155,6 @@ class ffwd:  # noqa: N801 - Celery's name
         if self.weekday is not None:
             found += timedelta(days=(self.weekday - found.weekday()) % 7)
         return found + timedelta(days=self.days)
-
-
-def utcoffset() -> float:
-    """Return the number of hours that local time is behind UTC. It is negative east of UTC."""
-    return -time.localtime().tm_gmtoff / 3600
 
 
 def adjust_timestamp(ts: float, offset: float, here: Callable[[], float] = utcoffset) -> float:

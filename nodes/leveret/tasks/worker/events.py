@@ -21,8 +21,8 @@ from leveret.tasks.exceptions import Retry
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.public_data import printable
+from leveret.tasks.support.time_math import utcoffset
 from leveret.tasks.support.version import version
-from leveret.tasks.utils.time import utcoffset
 
 from .request_tracker import RequestTracker
 

@@ -12,7 +12,6 @@ from leveret.tasks.execution.runner import ExceptionInfo
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.current import current_call
-from leveret.tasks.workflows.attempt import task_for_step
 
 from .pools import thread_pool
 
@@ -27,7 +26,7 @@ async def report_failure(app: Any, request: Request, what: str, error: BaseExcep
         info = ExceptionInfo(error, "".join(format_exception(error)))
         trace.log_failure(request, f"({what}) raised unexpected", error, info.traceback)
         if signals.task_failure.receivers or trace.has_tracer():  # these may block
-            task = task_for_step(app, request.task)
+            task = app._task_for_step(request.task)
             await thread_pool.run_sync_in_thread(
                 _notify, task, request, info, abandon_on_cancel=True
             )

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, Protocol
 
 import trio
@@ -26,8 +26,8 @@ from leveret.tasks.runtime.async_library import (
     run_on,
 )
 from leveret.tasks.runtime.current import current_call
+from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature
-from leveret.tasks.task import Task, task_from_function
 
 from . import calls, messages
 from .address import unscoped_id
@@ -188,7 +188,7 @@ class Attempt:
         setting = ASYNCIO if self._step.on_asyncio else self._app.conf.task_async_library
         library = choose_library(self._call, setting)
         try:
-            if hook_thread.is_needed(Task, library):
+            if hook_thread.is_needed(RunnableTask, library):
                 call = partial(self._call_as_task, partial(hook_thread.wait_for, function))
                 return await run_on(library, partial(hook_thread.run, call))
             return await run_on(library, partial(self._await_as_task, function))
@@ -218,7 +218,7 @@ class Attempt:
         call = self._call
         if options.timeout_s is not None or options.heartbeat_timeout_s is not None:
             self._call_on_trio(self._start_timeouts)
-        task = task_for_step(self._app, self._step.name)
+        task = self._app._task_for_step(self._step.name)
         request = Request(task.name, context.key, call.args, call.keywords)
         if self._app.conf.task_hide_arguments:
             request._hide_arguments()
@@ -293,13 +293,3 @@ def _is_trio_cancellation(error: BaseException | None) -> bool:
 
 def _after(seconds: float | None) -> float:
     return math.inf if seconds is None else trio.current_time() + seconds
-
-
-@lru_cache(maxsize=1024)
-def task_for_step(app: Any, name: str) -> Task[..., Any, Any]:
-    """Return the unregistered task that signal handlers and log formats see for a step or a run."""
-    base = app.Task if tenants.is_used() else Task  # its handlers call methods of that class
-    options = {"base": base, "name": name, "ignore_result": True, "is_workflow_step": True}
-    task = task_from_function(lambda: None, options)
-    task._app = app
-    return task

@@ -35,6 +35,7 @@ from leveret.task_protocol.ids import id_text, is_generated_id, new_id, new_unta
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.destinations import destination_for
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
+from leveret.tasks.calls.outbox.on_commit import send_on_commit
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.endpoint.operations import Operation, OperationChannel
@@ -56,7 +57,6 @@ from leveret.tasks.runtime.validation import (
     convert_to,
 )
 from leveret.tasks.signature import Signature
-from leveret.tasks.task import send_on_commit
 
 from . import messages
 from .address import RunAddress, scoped_id
