@@ -6,13 +6,14 @@ import os
 import signal
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 from msgspec import Struct
 
 from leveret.client import Message, lowlevel
 from leveret.tasks import states
+from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.execution.step_errors import is_step
@@ -24,6 +25,9 @@ from .claim import Resource, StartClaim
 from .decisions import DeliveryFacts
 from .receipt import Receipt
 from .task_context import AttemptContext
+
+if TYPE_CHECKING:
+    from leveret.tasks.app import App
 
 
 class Phase(Enum):
@@ -70,6 +74,16 @@ class ReceivedCall:
         self.reported_failure: tuple[str, object] | None = None
         """The final state and value that the task has set with `update_state`. They are stored if
         the task then raises `Ignore`."""
+        self.owes_follow_ups = True
+        """False if a call must report a failure after its follow-ups were sent or given up."""
+
+    async def build(
+        self, app: App, function: Callable[..., OutgoingBatch], result: TaskResult
+    ) -> OutgoingBatch:
+        """Call a function of `follow_ups` in the task if it has paused for that, or else here."""
+        if self.context is not None and self.context.has_paused:
+            return await self.context.call(function)
+        return self.request.run_in_saved_context(function, app, self.request, result)
 
 
 class Attempt(ReceivedCall):

@@ -65,7 +65,7 @@ class TaskExecutor:
         request = attempt.request
         claim = attempt.claim
         progress = ProgressReporter(
-            attempt, self._finalizer, self._worker, self._nursery, self._trio_token
+            attempt, self._finalizer.publisher, self._worker, self._nursery, self._trio_token
         )
         attempt.report_revoked = progress.report_revoked
         result = None

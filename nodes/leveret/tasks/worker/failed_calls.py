@@ -81,7 +81,7 @@ class FailedCallKeeper:
         delivery = call.delivery
         task = self._app.tasks.find(request.task)
         is_wanted = resolve_option(task, "keep_failed", self._app.conf)
-        is_reported = has_run and self._is_reported(request)
+        is_reported = has_run and self._is_reported(call)
         # A workflow's history has its steps, and other brokers have no tools for kept calls.
         if not is_wanted or is_step(request) or (is_reported and not self._is_leveret):
             return False
@@ -125,10 +125,11 @@ class FailedCallKeeper:
     def _is_leveret(self) -> bool:
         return self._connection.capabilities.is_leveret
 
-    def _is_reported(self, request: Request) -> bool:
+    def _is_reported(self, call: ReceivedCall) -> bool:
         """Return whether a result, an error callback or a chord learns of a task's failure."""
         app = self._app
-        return bool(request.errbacks or request.chord) or (
+        request = call.request
+        return bool(call.owes_follow_ups and (request.errbacks or request.chord)) or (
             app._results.destination(request.reply_to) is not None
             and not app.tasks[request.task].is_ignored(app.conf, request, states.FAILURE)
         )

@@ -17,11 +17,13 @@ from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol.message import CustomEvent
+from leveret.tasks.workflows.progress import step_reports
 
 from .attempt import Attempt
+from .call_publisher import CallPublisher
 from .events import REASON_TERMINATED
-from .finalizer import TaskFinalizer
 from .mailbox import TakenOver
+from .state_messages import state_messages
 from .worker_state import WorkerState
 
 UNSENT_STATES_MAX: Final = 10_000
@@ -36,13 +38,13 @@ class ProgressReporter:
     def __init__(
         self,
         attempt: Attempt,
-        finalizer: TaskFinalizer,
+        publisher: CallPublisher,
         worker: WorkerState,
         nursery: trio.Nursery,
         trio_token: trio.lowlevel.TrioToken,
     ) -> None:
         self._attempt = attempt
-        self._finalizer = finalizer
+        self._publisher = publisher
         self._worker = worker
         self._nursery = nursery
         self._trio_token = trio_token
@@ -70,9 +72,7 @@ class ProgressReporter:
         if state in states.EXCEPTION_STATES and isinstance(meta, BaseException):
             meta = exception_to_dict(meta)
         # Serialize it now, because the task may change it later.
-        messages = self._finalizer.state_messages(
-            self._attempt, state, meta, is_explicit=state != states.STARTED
-        )
+        messages = self._messages(state, meta, is_explicit=state != states.STARTED)
         if state in states.PROPAGATE_STATES:
             # Only the first final state is kept, so this one would hide the task's real result.
             self._attempt.reported_failure = state, meta
@@ -97,13 +97,18 @@ class ProgressReporter:
             TaskRevokedError(REASON_TERMINATED if is_terminated else "revoked")
         )
         with suppress(Exception):  # a serializer may raise anything; a node stores the state then
-            self._unsent += self._finalizer.state_messages(
-                self._attempt, states.REVOKED, error, is_explicit=False
-            )
+            self._unsent += self._messages(states.REVOKED, error, is_explicit=False)
         self._send_soon()
         self._is_closed = True
         if self._sent is None:
             self._attempt.on_end_stored()
+
+    def _messages(self, state: str, meta: object, *, is_explicit: bool) -> list[OutgoingMessage]:
+        app = self._worker.app
+        request = self._attempt.request
+        task = self._attempt.task
+        stored = state_messages(app, request, task, state, meta, is_explicit=is_explicit)
+        return stored + step_reports(app, request, state, meta)
 
     def _call_in_loop(self, function: Callable[..., object], *args: object) -> None:
         with suppress(trio.RunFinishedError):  # the task was abandoned
@@ -119,7 +124,7 @@ class ProgressReporter:
         while (unsent := self._unsent) and not self._attempt.is_taken_over:
             messages = [unsent.popleft() for _ in range(len(unsent))]
             try:
-                await self._finalizer.send_states(self._attempt, messages)
+                await self._publisher.send_states(self._attempt, messages)
             except OwnershipLost:
                 self._worker.tell(TakenOver(self._attempt))
         self._sent = None

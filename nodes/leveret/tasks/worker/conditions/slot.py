@@ -16,10 +16,11 @@ from leveret.tasks.execution.runner import TaskResult, run_task
 from leveret.tasks.worker.attempt import Attempt
 from leveret.tasks.worker.claim import Resource
 from leveret.tasks.worker.early_acks import EarlyAckBatcher
-from leveret.tasks.worker.finalizer import TaskFinalizer, is_plain_success
+from leveret.tasks.worker.finalizer import TaskFinalizer
 from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.ownership import TaskOwnership
 from leveret.tasks.worker.pools import TimeLimits, thread_pool
+from leveret.tasks.worker.publication import is_plain_success
 from leveret.tasks.worker.request import finish_request_hooks, start_request_hooks
 from leveret.tasks.worker.task_context import AttemptContext
 from leveret.tasks.worker.worker_state import WorkerState
