@@ -112,7 +112,7 @@ async def test_a_start_after_the_commit_has_the_tenant_of_its_call(
     app, order, leveret_worker, monkeypatch
 ):
     on_commit = []
-    monkeypatch.setattr("leveret.tasks.task._outboxes", [])
+    monkeypatch.setattr("leveret.tasks.calls.outbox.on_commit._outboxes", [])
     monkeypatch.setattr(
         "django.db.transaction.on_commit", lambda send, using: on_commit.append(send)
     )
