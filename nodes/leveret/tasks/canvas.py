@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import deepcopy
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -77,7 +78,33 @@ def add_options(step: Signature, options: Mapping[str, Any]) -> Signature:
 
 
 class _CompositeSignature(Signature):
-    """Base class for signatures that combine several tasks."""
+    """Base class for signatures that combine several tasks.
+
+    The results of `|` share their earlier members, so that appending needn't copy all of them. Each
+    result makes its own copies when they are first read.
+    """
+
+    _members_key = "tasks"
+    _shared_count: int | None = None
+    """How many leading members are shared. None unless this is an unread result of `|`."""
+
+    def __getitem__(self, key: str) -> Any:
+        if key == "kwargs" and (count := self._shared_count) is not None:
+            members = self._members
+            members[:count] = [member.clone() for member in members[:count]]
+            self._shared_count = None
+        return super().__getitem__(key)
+
+    @property
+    def _inner(self) -> dict[str, Any]:
+        """`kwargs`, in which the shared members must not be changed."""
+        inner: dict[str, Any] = super().__getitem__("kwargs")
+        return inner
+
+    @property
+    def _members(self) -> list[Signature]:
+        members: Any = self._inner[self._members_key]
+        return members.tasks if isinstance(members, group) else members
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the tasks, because a composite signature can't run as a plain function."""
@@ -133,12 +160,33 @@ class chain(_CompositeSignature):  # noqa: N801 - Celery's name
     @classmethod
     def of(cls, tasks: Iterable[Signature]) -> Signature:
         """Chain `tasks` together, as the `|` operator does."""
-        tasks = list(tasks)
-        steps = cls._from_steps(tasks).steps()
-        if len(steps) != 1 or (isinstance(tasks[0], chain) and tasks[0].tasks):
-            return cls._from_steps(steps)
-        is_bare = isinstance(steps[0], group | chord) and not steps[0].options
-        return steps[0] if is_bare or isinstance(tasks[0], chord) else cls._from_steps(steps)
+        first, *rest = list(tasks) or [cls._from_steps([])]
+        steps: list[Signature] = []
+        if isinstance(first, chain) and first._is_unchanged_join:
+            steps = _fork(first)._members
+        elif type(first) is chord:
+            steps.append(_fork(first))
+        else:
+            _append_step(steps, first)
+        # Appending changes at most the last of these steps.
+        shared_count = max(len(steps) - 1, 0) if isinstance(first, chain) else 0
+        for task in rest:
+            _append_step(steps, task)
+        if len(steps) == 1 and not (isinstance(first, chain) and first._members):
+            is_bare = isinstance(steps[0], group | chord) and not steps[0].options
+            if is_bare or isinstance(first, chord):
+                return steps[0]
+        joined = cls._from_steps(steps[shared_count:])
+        if shared_count:
+            joined._members[:0] = steps[:shared_count]
+            joined._app = steps[0]._app or first._app or joined._app
+        joined._shared_count = shared_count
+        return joined
+
+    @property
+    def _is_unchanged_join(self) -> bool:
+        """Whether `|` has made this chain, and its steps are still complete and normalized."""
+        return self._shared_count is not None and not (self.options or self.args)
 
     def __or__(self, other: object) -> Signature:  # type: ignore[override]  # no dictionary
         if not isinstance(other, Signature):
@@ -302,6 +350,7 @@ class chord(_CompositeSignature):  # noqa: N801 - Celery's name
     """
 
     subtask_type = "chord"
+    _members_key = "header"
     body: Signature = nested_item_property("kwargs", "body")
     """The task that gets the header's results."""
 
@@ -609,6 +658,27 @@ def _unwrap_single_member(task: Signature) -> Signature:
     return add_options(task.tasks[0].clone(), options)
 
 
+def _fork(task: Any) -> Any:
+    """Return a copy to append to. It shares the members that `task` shares already."""
+    if type(task) not in {chain, chord}:
+        return deepcopy(task)
+    count = task._shared_count or 0
+    members = task._members[:]
+    members[count:] = map(_fork, members[count:])
+    copy = Signature.__new__(type(task))
+    rest = {name: one for name, one in task._inner.items() if name != task._members_key}
+    body = rest.pop("body", None)
+    Signature.__init__(copy, {**task, "kwargs": rest}, app=task._app)
+    copy = deepcopy(copy)
+    copy._inner[task._members_key] = members
+    if isinstance(task, chord):
+        copy._inner["body"] = _fork(body)
+        copy._shared_count = len(members)
+    else:
+        copy._shared_count = max(len(members) - 1, 0)
+    return copy
+
+
 def _append_step(steps: list[Signature], task: Signature) -> None:
     """Append `task` to a chain's steps.
 
@@ -620,15 +690,19 @@ def _append_step(steps: list[Signature], task: Signature) -> None:
         for step in task.unchained():
             _append_step(steps, step)
     elif isinstance(last, chord) and not isinstance(task, chord):
-        body = last.body
+        body = last._inner["body"]
         if isinstance(body, chain) and not body.options:
-            _append_step(body.tasks, task)
+            _append_step(body._members, task)
+        elif isinstance(body, chord):
+            _append_step([body], task)
         else:
-            last.body = body | task
-    elif isinstance(last, group):
-        steps[-1] = upgrade_to_chord(last, task)
+            last._inner["body"] = body | task
     else:
-        steps.append(task.clone() if isinstance(task, chord) else task)
+        step = task.clone() if isinstance(task, chord) else task  # later steps change its body
+        if isinstance(last, group):
+            steps[-1] = upgrade_to_chord(last, step)
+        else:
+            steps.append(step)
 
 
 def _is_signature(value: object) -> bool:
