@@ -11,8 +11,8 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta, revoked_message
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.exceptions import TaskRevokedError
-from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol.message import Request, encode
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -12,10 +12,9 @@ import pytest
 import sqlalchemy
 import yaml
 
-from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.execution.step_errors import step_error_to_dict
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.stored_errors import exception_from_dict
+from leveret.tasks.protocol.stored_errors import exception_from_dict, exception_to_dict
 
 
 class Unreachable(Exception):

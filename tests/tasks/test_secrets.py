@@ -30,10 +30,9 @@ from redis.retry import Retry
 from leveret.client import connect
 from leveret.task_protocol.histories.records import history_queue_name
 from leveret.tasks import App, chord
-from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.execution.step_errors import PickledByState, step_error_to_dict
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.stored_errors import exception_from_dict
+from leveret.tasks.protocol.stored_errors import exception_from_dict, exception_to_dict
 from leveret.tasks.worker.pools.portable import portable_error
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed

@@ -16,8 +16,12 @@ import trio
 from leveret.client import MessageTooLarge, connect
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.tasks import App, chord, group
-from leveret.tasks.execution.runner import exception_to_dict
-from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, exception_from_dict, public_error
+from leveret.tasks.protocol.stored_errors import (
+    TASK_STATE_SIZE,
+    exception_from_dict,
+    exception_to_dict,
+    public_error,
+)
 from leveret.tasks.worker.pools.portable import portable_error
 
 

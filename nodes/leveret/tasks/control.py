@@ -32,8 +32,8 @@ from .endpoint.deadlines import BrokerTimeout, Deadline
 from .endpoint.revocation_fallback import report_batch
 from .endpoint.unique_keys import KEY_HEADER, release_key
 from .exceptions import ImproperlyConfigured, TaskRevokedError
-from .execution.runner import exception_to_dict
 from .protocol import serialization
+from .protocol.stored_errors import exception_to_dict
 from .signature import as_list
 
 if TYPE_CHECKING:

@@ -18,9 +18,8 @@ from leveret.tasks import states
 from leveret.tasks.calls.planner import ACCUMULATE_TASK
 from leveret.tasks.canvas import leaf_tasks
 from leveret.tasks.exceptions import ChordError, TaskRevokedError, TimeoutError  # noqa: A004
-from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.stored_errors import exception_from_dict
+from leveret.tasks.protocol.stored_errors import exception_from_dict, exception_to_dict
 from leveret.tasks.result import result_from_tuple
 from leveret.tasks.runtime.current import current_task
 from leveret.tasks.signature import Signature, signature

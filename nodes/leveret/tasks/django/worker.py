@@ -24,7 +24,7 @@ from leveret.tasks import signals, states
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.shared_loop import running_loop
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
-from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.runtime import hook_thread
 
 from . import outbox, tables

@@ -39,6 +39,7 @@ from leveret.tasks.endpoint import shared_loop
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ChordError
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.result import AnyResult, EagerResult, GroupResult
 from leveret.tasks.results.base import root_result
 from leveret.tasks.runtime.current import current_call
@@ -48,7 +49,7 @@ from leveret.tasks.signature import Signature, as_list, maybe_signature
 from leveret.tasks.support import gevent_loop
 from leveret.tasks.support.public_data import printable
 
-from .runner import REPLACED, TaskResult, exception_to_dict, run_async_task, run_task
+from .runner import REPLACED, TaskResult, run_async_task, run_task
 
 if TYPE_CHECKING:
     from leveret.tasks import App

@@ -33,7 +33,6 @@ from leveret.tasks.exceptions import (
 )
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.protocol.stored_errors import TASK_STATE_KEY, stored_args, task_error_state
 from leveret.tasks.results.join_guard import finishing_tasks, within_task
 from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, explain_wrong_library, run_on
@@ -590,20 +589,3 @@ def _finish(task: AnyTask, request: Request, result: TaskResult, state: str) -> 
 def _strip_runner_frame(tb: Any) -> Any:
     """Drop our own first frame, so that the traceback starts in the task."""
     return tb.tb_next if tb is not None and tb.tb_next is not None else tb
-
-
-def exception_to_dict(error: BaseException, *, with_state: bool = True) -> dict[str, Any]:
-    """Serialize an exception for a result: its type name, JSON-compatible arguments and state."""
-    if isinstance(error, Retry) and error.exc is not None:
-        error = error.exc
-    serialized = getattr(error, "serialized_exception", None)
-    if isinstance(serialized, dict):  # a stand-in for an exception that couldn't leave its process
-        return serialized
-    error_class = type(error)
-    state = task_error_state(error) if with_state else None
-    return {
-        "exc_type": error_class.__qualname__,
-        "exc_message": stored_args(error),
-        "exc_module": error_class.__module__,
-        **({TASK_STATE_KEY: state} if state else {}),
-    }

@@ -7,9 +7,8 @@ from typing import Any, Final
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.tasks.protocol.error_state import STATE_KEY, error_from_state, error_state
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.support.public_data import safe_text
-
-from .runner import exception_to_dict
 
 BRIEF_TEXT_LENGTH_MAX: Final = 500
 

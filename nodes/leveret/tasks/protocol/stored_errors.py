@@ -13,7 +13,7 @@ from contextlib import suppress
 from pickle import dumps, loads
 from typing import Any, Final
 
-from leveret.tasks.exceptions import rebuilt
+from leveret.tasks.exceptions import Retry, rebuilt
 from leveret.tasks.support import public_data
 from leveret.tasks.support.public_data import safe_text
 
@@ -145,6 +145,23 @@ def _is_plain(error: Exception) -> bool:
         and vars(kind).keys().isdisjoint({"__init__", "__new__", "__str__"})
     )
     return is_plain_class and not (has_state(error) or isinstance(error, ExceptionGroup))
+
+
+def exception_to_dict(error: BaseException, *, with_state: bool = True) -> dict[str, Any]:
+    """Serialize an exception for a result: its type name, JSON-compatible arguments and state."""
+    if isinstance(error, Retry) and error.exc is not None:
+        error = error.exc
+    serialized = getattr(error, "serialized_exception", None)
+    if isinstance(serialized, dict):  # a stand-in for an exception that couldn't leave its process
+        return serialized
+    error_class = type(error)
+    state = task_error_state(error) if with_state else None
+    return {
+        "exc_type": error_class.__qualname__,
+        "exc_message": stored_args(error),
+        "exc_module": error_class.__module__,
+        **({TASK_STATE_KEY: state} if state else {}),
+    }
 
 
 def exception_from_dict(stored: Mapping[str, Any]) -> BaseException:

@@ -26,8 +26,9 @@ from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.endpoint.direct_reply import STORE_DELAY_S, was_called_recently
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
-from leveret.tasks.execution.runner import TaskResult, exception_to_dict
+from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 
 from .claim import StartClaim
 from .crash_journal import CrashJournal

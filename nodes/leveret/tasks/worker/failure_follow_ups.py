@@ -22,14 +22,14 @@ from leveret.tasks.canvas import (
 )
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.exceptions import ChordError, WorkerLostError
-from leveret.tasks.execution.runner import (
-    TaskResult,
-    call_async_errback,
-    exception_to_dict,
-)
+from leveret.tasks.execution.runner import TaskResult, call_async_errback
 from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message
-from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, with_smaller_state
+from leveret.tasks.protocol.stored_errors import (
+    TASK_STATE_SIZE,
+    exception_to_dict,
+    with_smaller_state,
+)
 from leveret.tasks.runtime import tenants
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.support.public_data import printable

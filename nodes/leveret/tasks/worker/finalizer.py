@@ -18,12 +18,9 @@ from leveret.tasks.calls.message_builder import sent_events
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import Retry
-from leveret.tasks.execution.runner import (
-    TaskResult,
-    exception_to_dict,
-    unstorable_result_error,
-)
+from leveret.tasks.execution.runner import TaskResult, unstorable_result_error
 from leveret.tasks.protocol import message
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 
 from .attempt import Attempt, ReceivedCall
 from .call_publisher import CallPublisher

@@ -15,8 +15,8 @@ from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.exceptions import TaskRevokedError
-from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol.message import CustomEvent
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.workflows.progress import step_reports
 
 from .attempt import Attempt

@@ -10,12 +10,10 @@ from leveret.task_protocol.results import CALL_NUMBER_HEADER, REUSABLE_HEADER, T
 from leveret.tasks import states
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.endpoint.result_cache import describe_run, state_message
-from leveret.tasks.execution.runner import (
-    TaskResult,
-    exception_to_dict,
-)
+from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.workflows.messages import convert_result_for_destination
 

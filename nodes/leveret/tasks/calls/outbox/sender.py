@@ -29,7 +29,7 @@ from leveret.tasks.endpoint.batch import (
 from leveret.tasks.endpoint.publish_planner import UnsendableCall
 from leveret.tasks.endpoint.revocations import release
 from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
-from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.support.public_data import printable
 
 from . import log
