@@ -27,7 +27,7 @@ def test_the_table_has_all_options_of_a_task_and_only_real_settings():
         if not name.startswith("_") and "ClassVar" not in annotation
     }
 
-    assert {"run"} == attributes - TASK_OPTIONS.keys()
+    assert {"run"} == attributes, "declare an option in TaskOptions"
     assert {None} == {one.setting for one in TASK_OPTIONS.values()} - SETTINGS.keys()
     assert set(task_options._OTHER_NAMES.values()) <= TASK_OPTIONS.keys()
 

@@ -1,16 +1,16 @@
-"""The options of `@app.task`: the setting that is each one's default, and the values that fit.
+"""The options of `@app.task`: their defaults, their settings, and the values that fit.
 
 Mistakes only cause warnings, because Celery lets a program give its tasks any attribute.
 """
 
-from __future__ import annotations
-
 import difflib
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
 from functools import lru_cache
+from inspect import get_annotations
 from numbers import Number
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, get_args, get_origin
 
 from .limits import shared_limits
 
@@ -30,7 +30,7 @@ class ValueCheck(NamedTuple):
 
 
 class TaskOption(NamedTuple):
-    """The definition of a task option.
+    """The check and the setting of a task option. Its annotation has them, if it needs either.
 
     check: None if any value fits, or if a call or a starting worker refuses a wrong one.
     setting: the setting that applies if the task has no value.
@@ -52,73 +52,154 @@ _ERRORS: Final = ValueCheck(
     "a tuple of exception classes, such as (OSError,)",
     lambda value: isinstance(value, Iterable) and not isinstance(value, str),
 )
+_KEY_END: Final = ValueCheck("'start' or 'end'", ("start", "end").__contains__)
 
-TASK_OPTIONS: Final = {
-    "Request": TaskOption(),
-    "acks_late": TaskOption(_FLAG, "task_acks_late"),
-    "acks_on_failure": TaskOption(_FLAG, "task_acks_on_failure"),
-    "acks_on_failure_or_timeout": TaskOption(_FLAG, "task_acks_on_failure_or_timeout"),
-    "acks_on_timeout": TaskOption(_FLAG, "task_acks_on_timeout"),
+
+class TaskOptions:
+    """The options that are attributes of every task, with their defaults."""
+
+    name: str = ""
+    typing: Annotated[bool, TaskOption(_FLAG)] = True
+    """Whether a call checks its arguments before it is sent."""
+
+    max_retries: Annotated[int | None, TaskOption(_NUMBER)] = 3
+    default_retry_delay: float = 180.0
+    autoretry_for: Annotated[tuple[type[BaseException], ...], TaskOption(_ERRORS)] = ()
+    dont_autoretry_for: Annotated[tuple[type[BaseException], ...], TaskOption(_ERRORS)] = ()
+    retry_kwargs: Annotated[Mapping[str, Any], TaskOption(_MAPPING)] = {}
+    retry_backoff: Annotated[bool | float, TaskOption(_NUMBER)] = False
+    retry_backoff_max: Annotated[float | None, TaskOption(_NUMBER)] = 600.0
+    retry_jitter: Annotated[bool, TaskOption(_FLAG)] = True
+    throws: tuple[type[BaseException], ...] = ()
+    """Expected exceptions, which are logged without a traceback."""
+
+    acks_late: Annotated[bool | None, TaskOption(_FLAG, "task_acks_late")] = None
+    """Whether to acknowledge the message after the task has run, instead of before. None means that
+    the setting `task_acks_late` applies."""
+    acks_on_failure: Annotated[bool | None, TaskOption(_FLAG, "task_acks_on_failure")] = None
+    """If False, the message of a failed task is rejected, and may be dead-lettered.
+
+    None means `task_acks_on_failure`, or else `acks_on_failure_or_timeout`.
+    """
+    acks_on_timeout: Annotated[bool | None, TaskOption(_FLAG, "task_acks_on_timeout")] = None
+    """Whether to acknowledge a task that reaches its time limit. If False, the task runs again.
+    None means that the setting `task_acks_on_timeout` applies."""
+    acks_on_failure_or_timeout: Annotated[
+        bool | None, TaskOption(_FLAG, "task_acks_on_failure_or_timeout")
+    ] = None
+    """The default for `acks_on_failure` and `acks_on_timeout`. None means that the setting
+    `task_acks_on_failure_or_timeout` applies."""
+    keep_failed: Annotated[bool | None, TaskOption(_FLAG, "task_keep_failed")] = None
+    """Whether the broker keeps failed calls. None means that `task_keep_failed` applies."""
+    reject_on_worker_lost: Annotated[
+        bool | None, TaskOption(_FLAG, "task_reject_on_worker_lost")
+    ] = None
+    """Whether to run the task again if its process dies. None means that the setting
+    `task_reject_on_worker_lost` applies."""
+    send_events: Annotated[bool, TaskOption(_FLAG)] = True
+    """Whether a worker that sends events also sends them for this task."""
+    apply_after_commit: Annotated[bool | None, TaskOption(_FLAG)] = None
+    """Whether an outbox runs the overridden `apply_async` only after the commit. With None, the
+    committing thread runs it, and with True, the thread that sends the task."""
+    track_called: Annotated[bool | None, TaskOption(_FLAG, "task_track_called")] = None
+    """Whether to store a PENDING state as soon as the task is called. None means that the setting
+    `task_track_called` applies."""
+    track_started: Annotated[bool | None, TaskOption(_FLAG, "task_track_started")] = None
+    ignore_result: Annotated[bool | None, TaskOption(_FLAG, "task_ignore_result")] = None
+    store_errors_even_if_ignored: Annotated[
+        bool | None, TaskOption(_FLAG, "task_store_errors_even_if_ignored")
+    ] = None
+    store_eager_result: Annotated[bool | None, TaskOption(_FLAG, "task_store_eager_result")] = None
+    """Whether eager calls store their results. None means that the setting
+    `task_store_eager_result` applies."""
+    trail: Annotated[bool, TaskOption(_FLAG)] = True
+    """Whether the tasks that this task calls are recorded in its result's `children`."""
+    resultrepr_maxsize: Annotated[int, TaskOption(_NUMBER)] = 1024
+    """The maximum number of characters of the result to show in the log."""
+    Request: Any = None
+    """A subclass of `worker.request.Request`, or its name. The worker calls its hooks."""
+    rate_limit: Annotated[str | float | None, TaskOption(setting="task_default_rate_limit")] = None
+    time_limit: Annotated[float | None, TaskOption(setting="task_time_limit")] = None
+    soft_time_limit: Annotated[float | None, TaskOption(setting="task_soft_time_limit")] = None
+    serializer: Annotated[str | None, TaskOption(setting="task_serializer")] = None
+    compression: Annotated[str | None, TaskOption(setting="task_compression")] = None
+    priority: int | None = None
+    expires: float | datetime | None = None
+    delivery_mode: int | None = None
+    queue: Any = None
+    exchange: Any = None
+    routing_key: str | None = None
+    pool: Annotated[str | None, TaskOption(_POOL)] = None
+    """Where the task runs: "threads" or "processes". None means the worker's pool."""
+
+    async_library: Annotated[str | None, TaskOption(setting="task_async_library")] = None
+    """What an `async def` task runs on: "asyncio", "trio" or "auto". None means that the setting
+    `task_async_library` applies."""
+
+    convert_values: Annotated[bool | None, TaskOption(_FLAG)] = None
+    """Whether the arguments and the result are converted to their annotated types.
+
+    None converts models, dataclasses, structs and enums. True also checks all other annotations.
+    In Celery mode, None leaves plain data as it is.
+    """
+    pydantic: Annotated[bool, TaskOption(_FLAG)] = False
+    """Validate arguments that are annotated with a model, and serialize a returned model.
+
+    See also `pydantic_strict`, `pydantic_context` and `pydantic_dump_kwargs`.
+    """
+
+    unique: Any = False
+    """Allow only one waiting or running call for each key. A duplicate call gets the result of the
+    first call.
+
+    With True, the key consists of all arguments. With one or more names, it consists of these
+    arguments. A function gets the arguments and returns the key, or None for a call without a
+    key."""
+    unique_for: float = 86_400.0
+    """Seconds after which a key is released, even if its task hasn't finished."""
+    unique_until: Annotated[str, TaskOption(_KEY_END)] = "end"
+    """When the key is released: at the call's "end", or just before its function's "start"."""
+    raise_on_duplicate: Annotated[bool, TaskOption(_FLAG)] = False
+    """Whether a duplicate call raises `DuplicateTaskError`."""
+    at_most: int | None = None
+    """The maximum number of calls that may run at once, across all workers."""
+    cluster_rate_limit: str | float | None = None
+    """The maximum rate at which the task may start across all workers, such as `100/m`."""
+    limit_by: Any = None
+    """The key by which calls are limited separately under `at_most` and `cluster_rate_limit`. It is
+    True for all arguments, the names of some arguments, or a function. To split only one limit,
+    name it: `{"at_most": "customer"}`."""
+    limits: Annotated[Any, TaskOption(_LIMITS)]
+    """The limits from `app.limit` that this task shares with others. It has no default, because
+    programs use this name for their own data."""
+    fair_by: Any = None
+    """The key by which calls take turns, so that one key's backlog doesn't delay the others. It has
+    the same forms as `limit_by`."""
+    ordered_by: Any = None
+    """The key whose calls run one at a time, in the order in which they were sent. It has the same
+    forms as `limit_by`."""
+
+
+_OPTIONS_WITHOUT_DEFAULT: Final = {
     "after_return": TaskOption(),
-    "apply_after_commit": TaskOption(_FLAG),
-    "async_library": TaskOption(setting="task_async_library"),
-    "at_most": TaskOption(),
-    "autoretry_for": TaskOption(_ERRORS),
     "base": TaskOption(),
     "batch_size": TaskOption(),
     "batch_wait": TaskOption(),
     "before_start": TaskOption(),
     "bind": TaskOption(_FLAG),
-    "cluster_rate_limit": TaskOption(),
-    "compression": TaskOption(setting="task_compression"),
-    "convert_values": TaskOption(_FLAG),
-    "default_retry_delay": TaskOption(),
-    "delivery_mode": TaskOption(),
-    "dont_autoretry_for": TaskOption(_ERRORS),
-    "exchange": TaskOption(),
-    "expires": TaskOption(),
-    "fair_by": TaskOption(),
-    "ignore_result": TaskOption(_FLAG, "task_ignore_result"),
-    "keep_failed": TaskOption(_FLAG, "task_keep_failed"),
-    "limit_by": TaskOption(),
-    "limits": TaskOption(_LIMITS),
-    "max_retries": TaskOption(_NUMBER),
-    "name": TaskOption(),
     "on_failure": TaskOption(),
     "on_retry": TaskOption(),
     "on_success": TaskOption(),
-    "ordered_by": TaskOption(),
-    "pool": TaskOption(_POOL),
-    "priority": TaskOption(),
-    "pydantic": TaskOption(_FLAG),
     "pydantic_context": TaskOption(_MAPPING),
     "pydantic_dump_kwargs": TaskOption(_MAPPING),
     "pydantic_strict": TaskOption(_FLAG),
-    "queue": TaskOption(),
-    "raise_on_duplicate": TaskOption(_FLAG),
-    "rate_limit": TaskOption(setting="task_default_rate_limit"),
-    "reject_on_worker_lost": TaskOption(_FLAG, "task_reject_on_worker_lost"),
-    "resultrepr_maxsize": TaskOption(_NUMBER),
-    "retry_backoff": TaskOption(_NUMBER),
-    "retry_backoff_max": TaskOption(_NUMBER),
-    "retry_jitter": TaskOption(_FLAG),
-    "retry_kwargs": TaskOption(_MAPPING),
-    "routing_key": TaskOption(),
-    "send_events": TaskOption(_FLAG),
-    "serializer": TaskOption(setting="task_serializer"),
     "shared": TaskOption(_FLAG),
-    "soft_time_limit": TaskOption(setting="task_soft_time_limit"),
-    "store_eager_result": TaskOption(_FLAG, "task_store_eager_result"),
-    "store_errors_even_if_ignored": TaskOption(_FLAG, "task_store_errors_even_if_ignored"),
-    "throws": TaskOption(),
-    "time_limit": TaskOption(setting="task_time_limit"),
-    "track_called": TaskOption(_FLAG, "task_track_called"),
-    "track_started": TaskOption(_FLAG, "task_track_started"),
-    "trail": TaskOption(_FLAG),
-    "typing": TaskOption(_FLAG),
-    "unique": TaskOption(),
-    "unique_for": TaskOption(),
-    "unique_until": TaskOption(ValueCheck("'start' or 'end'", ("start", "end").__contains__)),
+}
+"""The decorator's own arguments, the hooks, and names that programs may use for their own data."""
+
+TASK_OPTIONS: Final[dict[str, TaskOption]] = _OPTIONS_WITHOUT_DEFAULT | {
+    name: get_args(annotation)[1] if get_origin(annotation) is Annotated else TaskOption()
+    for name, annotation in get_annotations(TaskOptions).items()
 }
 
 _OTHER_NAMES: Final = {
@@ -141,7 +222,7 @@ _OTHER_NAMES: Final = {
 """The names of our options in the settings, and in libraries such as Dramatiq, RQ and Huey."""
 
 
-def resolve_option(task: object, name: str, conf: Configuration) -> Any:
+def resolve_option(task: object, name: str, conf: "Configuration") -> Any:
     """Return a task's option, or else its setting. `task` is None for an unknown task.
 
     Don't keep the value, because programs change both after they have defined their tasks.

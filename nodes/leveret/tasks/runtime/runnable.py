@@ -25,7 +25,7 @@ from leveret.task_protocol.calls import truncated_repr
 from leveret.task_protocol.ids import id_text
 from leveret.tasks import signals, states
 from leveret.tasks.config import dialects
-from leveret.tasks.config.task_options import resolve_option
+from leveret.tasks.config.task_options import TaskOptions, resolve_option
 from leveret.tasks.exceptions import (
     MaxRetriesExceededError,
     OperationalError,
@@ -57,128 +57,14 @@ _EAGER_SNOOZES_MAX: Final = 1_000
 _rng = Random()  # noqa: S311 - for the jitter of retries
 
 
-class RunnableTask(Generic[P, R, T]):
+class RunnableTask(TaskOptions, Generic[P, R, T]):
     """The base class of `Task`, with everything that a worker needs to run it.
 
     `R` is the return type of a direct call, and `T` is the type of the result's value. Each process
     has one instance, so the state of a call is in `request`.
     """
 
-    name: str = ""
     abstract: ClassVar[bool] = True
-    typing: bool = True
-    """Whether a call checks its arguments before it is sent."""
-
-    max_retries: int | None = 3
-    default_retry_delay: float = 180.0
-    autoretry_for: tuple[type[BaseException], ...] = ()
-    dont_autoretry_for: tuple[type[BaseException], ...] = ()
-    retry_kwargs: Mapping[str, Any] = {}
-    retry_backoff: bool | float = False
-    retry_backoff_max: float | None = 600.0
-    retry_jitter: bool = True
-    throws: tuple[type[BaseException], ...] = ()
-    """Expected exceptions, which are logged without a traceback."""
-
-    acks_late: bool | None = None
-    """Whether to acknowledge the message after the task has run, instead of before. None means that
-    the setting `task_acks_late` applies."""
-    acks_on_failure: bool | None = None
-    """If False, the message of a failed task is rejected, and may be dead-lettered.
-
-    None means `task_acks_on_failure`, or else `acks_on_failure_or_timeout`.
-    """
-    acks_on_timeout: bool | None = None
-    """Whether to acknowledge a task that reaches its time limit. If False, the task runs again.
-    None means that the setting `task_acks_on_timeout` applies."""
-    acks_on_failure_or_timeout: bool | None = None
-    """The default for `acks_on_failure` and `acks_on_timeout`. None means that the setting
-    `task_acks_on_failure_or_timeout` applies."""
-    keep_failed: bool | None = None
-    """Whether the broker keeps failed calls. None means that `task_keep_failed` applies."""
-    reject_on_worker_lost: bool | None = None
-    """Whether to run the task again if its process dies. None means that the setting
-    `task_reject_on_worker_lost` applies."""
-    send_events: bool = True
-    """Whether a worker that sends events also sends them for this task."""
-    apply_after_commit: bool | None = None
-    """Whether an outbox runs the overridden `apply_async` only after the commit. With None, the
-    committing thread runs it, and with True, the thread that sends the task."""
-    track_called: bool | None = None
-    """Whether to store a PENDING state as soon as the task is called. None means that the setting
-    `task_track_called` applies."""
-    track_started: bool | None = None
-    ignore_result: bool | None = None
-    store_errors_even_if_ignored: bool | None = None
-    store_eager_result: bool | None = None
-    """Whether eager calls store their results. None means that the setting
-    `task_store_eager_result` applies."""
-    trail: bool = True
-    """Whether the tasks that this task calls are recorded in its result's `children`."""
-    resultrepr_maxsize: int = 1024
-    """The maximum number of characters of the result to show in the log."""
-    Request: Any = None
-    """A subclass of `worker.request.Request`, or its name. The worker calls its hooks."""
-    rate_limit: str | float | None = None
-    time_limit: float | None = None
-    soft_time_limit: float | None = None
-    serializer: str | None = None
-    compression: str | None = None
-    priority: int | None = None
-    expires: float | datetime | None = None
-    delivery_mode: int | None = None
-    queue: Any = None
-    exchange: Any = None
-    routing_key: str | None = None
-    pool: str | None = None
-    """Where the task runs: "threads" or "processes". None means the worker's pool."""
-
-    async_library: str | None = None
-    """What an `async def` task runs on: "asyncio", "trio" or "auto". None means that the setting
-    `task_async_library` applies."""
-
-    convert_values: bool | None = None
-    """Whether the arguments and the result are converted to their annotated types.
-
-    None converts models, dataclasses, structs and enums. True also checks all other annotations.
-    In Celery mode, None leaves plain data as it is.
-    """
-    pydantic: bool = False
-    """Validate arguments that are annotated with a model, and serialize a returned model.
-
-    See also `pydantic_strict`, `pydantic_context` and `pydantic_dump_kwargs`.
-    """
-
-    unique: Any = False
-    """Allow only one waiting or running call for each key. A duplicate call gets the result of the
-    first call.
-
-    With True, the key consists of all arguments. With one or more names, it consists of these
-    arguments. A function gets the arguments and returns the key, or None for a call without a
-    key."""
-    unique_for: float = 86_400.0
-    """Seconds after which a key is released, even if its task hasn't finished."""
-    unique_until: str = "end"
-    """When the key is released: at the call's "end", or just before its function's "start"."""
-    raise_on_duplicate: bool = False
-    """Whether a duplicate call raises `DuplicateTaskError`."""
-    at_most: int | None = None
-    """The maximum number of calls that may run at once, across all workers."""
-    cluster_rate_limit: str | float | None = None
-    """The maximum rate at which the task may start across all workers, such as `100/m`."""
-    limit_by: Any = None
-    """The key by which calls are limited separately under `at_most` and `cluster_rate_limit`. It is
-    True for all arguments, the names of some arguments, or a function. To split only one limit,
-    name it: `{"at_most": "customer"}`."""
-    limits: Any
-    """The limits from `app.limit` that this task shares with others. It has no default, because
-    programs use this name for their own data."""
-    fair_by: Any = None
-    """The key by which calls take turns, so that one key's backlog doesn't delay the others. It has
-    the same forms as `limit_by`."""
-    ordered_by: Any = None
-    """The key whose calls run one at a time, in the order in which they were sent. It has the same
-    forms as `limit_by`."""
 
     MaxRetriesExceededError: ClassVar[type[MaxRetriesExceededError]] = MaxRetriesExceededError
     OperationalError: ClassVar[type[OperationalError]] = OperationalError
@@ -205,7 +91,7 @@ class RunnableTask(Generic[P, R, T]):
         super().__init_subclass__(**keywords)
         for name in ("is_terminated", "snooze", "unique_until"):
             first, *others = (base for base in cls.__mro__ if name in vars(base))
-            if first is RunnableTask and others:
+            if first in {RunnableTask, TaskOptions} and others:
                 setattr(cls, name, vars(others[0])[name])
 
     def __init__(self) -> None:
