@@ -25,6 +25,7 @@ from .crash_journal import CrashJournal
 from .decisions import Action
 from .duplicates import DuplicateFilter
 from .executor import TaskExecutor
+from .held_messages import MustWait
 from .mailbox import (
     Command,
     Delivered,
@@ -36,6 +37,7 @@ from .mailbox import (
     ShutDown,
     Stalled,
     TakenOver,
+    TurnedBack,
     WorkerMailbox,
     WorkerMessage,
 )
@@ -94,6 +96,8 @@ class WorkerActor(Actor[WorkerMessage]):
                 self._on_delivered(message.delivery, message.queue)
             case Ended():
                 self._on_ended(message.attempt, message.result, message.ending)
+            case TurnedBack():
+                self._on_delivered(message.delivery, message.queue, message.wait_s)
             case FactsGathered():
                 message.attempt.facts = message.facts
                 self._decide(message.attempt)
@@ -127,7 +131,7 @@ class WorkerActor(Actor[WorkerMessage]):
             if attempt.withdrawn_from is not None:
                 self._unstarted.append(attempt.delivery)
 
-    def _on_delivered(self, delivery: Message, queue: str) -> None:
+    def _on_delivered(self, delivery: Message, queue: str, expected_wait_s: float = 0.0) -> None:
         reporter = self.pipeline.reporter
         try:
             attempt = self.pipeline.admission.decode(delivery, queue)
@@ -138,6 +142,7 @@ class WorkerActor(Actor[WorkerMessage]):
         except Exception as error:  # noqa: BLE001 - one message must not stop the worker
             self._spawn(delivery, queue, _raise, error)
         else:
+            attempt.facts.expected_wait_s = expected_wait_s
             self._decide(attempt)
 
     def _decide(self, attempt: Attempt) -> None:
@@ -224,6 +229,8 @@ class WorkerActor(Actor[WorkerMessage]):
     ) -> None:
         try:
             await work(*args)
+        except MustWait as wait:
+            self.ref.send(TurnedBack(delivery, queue, wait.wait_s))
         except Exception as error:  # noqa: BLE001 - it must not affect other tasks
             await self.pipeline.reporter.settle_after_error(delivery, queue, error)
 

@@ -1,4 +1,8 @@
-"""Decodes a delivery, and gathers the facts that decide whether its task runs here."""
+"""Decodes a delivery, and gathers the facts that decide whether its task runs here.
+
+The start conditions say how long a call must wait. Only admission decides where: a long wait is
+spent in the broker, if that can delay messages.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,9 @@ from leveret.tasks.task import Task
 
 from .attempt import Attempt, ReceivedCall
 from .claim import StartClaim
-from .conditions.permits import ClusterLimiter
+from .conditions.order import StartConditions
 from .crash_journal import CrashJournal
 from .decisions import (
-    POSTPONE_MIN_S,
     Action,
     DeliveryFacts,
     decide_action,
@@ -56,13 +59,13 @@ class Admission:
         transport: AsyncTransport,
         *,
         ownership: TaskOwnership,
-        cluster_limiter: ClusterLimiter,
+        conditions: StartConditions,
         journal: CrashJournal | None,
     ) -> None:
         self._worker = worker
         self._transport = transport
         self._ownership = ownership
-        self._cluster_limiter = cluster_limiter
+        self._conditions = conditions
         self._journal = journal
         self._is_acks_late_set = worker.app.conf.is_set("task_acks_late")
         self._can_isolate = worker.pools.has_processes
@@ -129,8 +132,7 @@ class Admission:
         stored = self._worker.revocations
         facts.may_be_revoked = stored.can_match and stored.may_include(request)
         facts.is_expired = request.expires is not None and request.expires <= clock.now()
-        may_wait = request.eta is not None or self._cluster_limiter.waiting_count
-        facts.delay_s = self._delay_s(attempt) if may_wait and facts.can_postpone else 0
+        self._conditions.measure_waits(attempt)
         action = decide_action(facts)
         if self._worker.is_giving_back and action not in {Action.LOOK_UP, Action.SKIP}:
             raise RequeueMessage
@@ -157,26 +159,14 @@ class Admission:
             self._transport,
             request,
             delivery,
-            facts.delay_s,
-            retry_headers(request) if request.retries or request._snoozes else None,
+            max(facts.delay_s, facts.expected_wait_s),
+            retry_headers(request),
             name=self._ownership.call_name(request, delivery),
         ):
             return None
         else:
             facts.can_postpone = False
         return facts
-
-    def _delay_s(self, attempt: Attempt) -> float:
-        """Return how long a task must wait: for its ETA, or because too many wait for permits."""
-        eta = attempt.request.eta
-        remaining_s = 0.0 if eta is None else (eta - clock.now()).total_seconds()
-        task = attempt.task
-        is_limited = not task.ordered_by and (
-            task.at_most or task.cluster_rate_limit or task._shared_limits
-        )
-        if is_limited and remaining_s < POSTPONE_MIN_S:
-            return self._cluster_limiter.overflow_delay_s(attempt)
-        return max(remaining_s, 0.0)
 
 
 def _apply_default_expiry(task: Task[..., Any, Any], request: Request, sent_ms: Any) -> None:

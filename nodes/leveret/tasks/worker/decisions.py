@@ -63,7 +63,9 @@ class DeliveryFacts(Struct, gc=False):
     has_checked_revoked: bool = False
     is_expired: bool = False
     delay_s: float = 0.0
-    """How long the task must still wait, or 0 if the broker can't keep it meanwhile."""
+    """How long it is until the call is due."""
+    expected_wait_s: float = 0.0
+    """How long the call would wait in vain for what others hold, such as a permit or a key."""
     can_postpone: bool = True
     has_waited: bool = False
     has_finished: bool | None = None
@@ -81,7 +83,8 @@ def decide_action(facts: DeliveryFacts) -> Action:
         return Action.SKIP
     if facts.may_be_revoked and not (facts.is_revoked or facts.has_checked_revoked):
         return Action.CHECK_REVOKED
-    if facts.delay_s >= POSTPONE_MIN_S and not facts.is_revoked:
+    is_long_wait = facts.delay_s >= POSTPONE_MIN_S or facts.expected_wait_s >= POSTPONE_MIN_S
+    if is_long_wait and facts.can_postpone and not facts.is_revoked:
         return Action.POSTPONE
     if facts.is_revoked or facts.is_expired:
         return Action.REVOKE

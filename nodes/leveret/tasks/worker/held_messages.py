@@ -19,6 +19,13 @@ class RequeueMessage(Exception):
     """Raised to give a message back to the broker. It is released, unless its task has run."""
 
 
+class MustWait(RequeueMessage):
+    """Raised by a start condition whose call has to wait long, so that admission decides again."""
+
+    def __init__(self, wait_s: float) -> None:
+        self.wait_s = wait_s
+
+
 class HeldMessages:
     """Tracks the messages that wait in a worker, and raises the prefetch count for each."""
 

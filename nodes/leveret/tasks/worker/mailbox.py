@@ -25,6 +25,14 @@ class Delivered(Struct, frozen=True):
     queue: str
 
 
+class TurnedBack(Struct, frozen=True):
+    """A start condition has found that an accepted call must wait for `wait_s`."""
+
+    delivery: Message
+    queue: str
+    wait_s: float
+
+
 class FactsGathered(Struct, frozen=True):
     """More is known about an attempt that couldn't be accepted at once."""
 
@@ -87,6 +95,7 @@ class Command(Request[object]):
 
 WorkerMessage: TypeAlias = (
     Delivered
+    | TurnedBack
     | FactsGathered
     | Ended
     | TakenOver

@@ -390,14 +390,6 @@ class Worker(WorkerState):
         )
         unique_keys = unique_key.UniqueKeyManager(self, transport, background, ownership)
         self._unique_keys = unique_keys
-        limiter = permits.ClusterLimiter(self, transport, background, self._journal)
-        admission = Admission(
-            self,
-            transport,
-            ownership=ownership,
-            cluster_limiter=limiter,
-            journal=self._journal,
-        )
         reporter = ResultReporter(
             self,
             transport,
@@ -412,7 +404,7 @@ class Worker(WorkerState):
             unique_keys=unique_keys,
             batcher=batch.Batcher(self, transport, nursery),
             suspects=suspects,
-            cluster_limiter=limiter,
+            cluster_limiter=permits.ClusterLimiter(self, transport, background, self._journal),
             slot_runner=slot.SlotRunner(
                 self,
                 nursery,
@@ -420,6 +412,9 @@ class Worker(WorkerState):
                 finalizer=finalizer,
                 early_acks=EarlyAckBatcher(task_channel, nursery, self.pools.count_waiting),
             ),
+        )
+        admission = Admission(
+            self, transport, ownership=ownership, conditions=conditions, journal=self._journal
         )
         executor = TaskExecutor(
             self,

@@ -31,6 +31,7 @@ from leveret.tasks.worker.stalls import STALL_MAX_S
 from leveret.tasks.worker.task_context import AttemptContext
 from leveret.tasks.worker.worker_state import WorkerState
 
+from . import due_time
 from .start import Proceed, Start
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -357,10 +358,11 @@ def _take(waiting: dict[_Call, None], size: int, batch: Batch) -> list[_Call]:
 
 
 def _join(call: _Call, batch: Batch) -> bool:
-    """Start a call as a part of a batch, unless it has expired, or its claim is closed."""
+    """Start a call as a part of a batch, unless it has expired, or may not start now."""
     attempt = call.start.attempt
     if attempt.request.expires is None or attempt.request.expires > clock.now():
         with suppress(RequeueMessage):
+            due_time.check(attempt)
             attempt.claim.take(in_child=call.kind[2])
             call.batch = batch
             batch.calls.add(call)

@@ -19,7 +19,8 @@ from functools import cache, partial
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.execution.runner import TaskResult
-from leveret.tasks.worker.decisions import Action
+from leveret.tasks.worker.attempt import Attempt
+from leveret.tasks.worker.decisions import POSTPONE_MIN_S, Action
 from leveret.tasks.worker.poison_tasks import SuspectReporter
 
 from . import asyncio_loop, batch, due_time, group, isolation, permits, rate, slot, unique_key
@@ -59,12 +60,21 @@ class StartConditions:
 
         self._build = build
         self._batcher = batcher
+        self._cluster_limiter = cluster_limiter
         self.threads = slot_runner.threads
 
     def close(self) -> None:
         """Let idle threads exit, and batches start. Calls that the worker has received continue."""
         self.threads.close()
         self._batcher.close()
+
+    def measure_waits(self, attempt: Attempt) -> None:
+        """Add to an attempt's facts how long the conditions would make it wait."""
+        facts = attempt.facts
+        facts.delay_s = due_time.delay_s(attempt)
+        # An estimate books a place in the order of return, so it is made only if it will be used.
+        if facts.can_postpone and facts.delay_s < POSTPONE_MIN_S and not facts.expected_wait_s:
+            facts.expected_wait_s = self._cluster_limiter.overflow_delay_s(attempt)
 
     def select(self, start: Start) -> Proceed:
         """Return the function that runs a call. For a plain call, it takes only the slot.
@@ -87,11 +97,12 @@ class StartConditions:
             bool(task.unique) and task.unique_until == "end"
         )
         # While a call waits, its task may get a rate, or the loop may become blocked.
-        may_wait = bool(request.eta or has_key or rates[task.name])
+        is_early = start.attempt.facts.delay_s > 0
+        may_wait = bool(is_early or has_key or rates[task.name])
         may_be_blocked = may_wait or start.worker.asyncio_loop.is_blocked
         return self._build(
             group=bool(task.ordered_by) and group.is_missing(start.attempt),
-            due_time=request.eta is not None,
+            due_time=is_early,
             unique_key=has_key,
             rate=may_wait,
             asyncio_loop=may_be_blocked and task.is_async and start.action is not Action.FAIL,

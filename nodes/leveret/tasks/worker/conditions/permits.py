@@ -300,12 +300,14 @@ class ClusterLimiter:
 
     def overflow_delay_s(self, attempt: Attempt) -> float:
         """Return how long the broker should keep a call that has no room here, or 0 if it has."""
-        if self.waiting_count < WAITING_TASKS_MAX:
-            return 0.0
         task = attempt.task
+        if self.waiting_count < WAITING_TASKS_MAX or task.ordered_by:
+            return 0.0
         try:
             names = [pool.name for pool, _ in _pools_of(task, attempt.request, attempt.queue)]
         except Exception:  # noqa: BLE001 - `hold` fails the call
+            return 0.0
+        if not names:
             return 0.0
         pools = filter(None, (self._pools.get((name, task.name)) for name in names))
         busy_lists = [pool.wait_list for pool in pools if len(pool.wait_list) >= pool.permits]

@@ -25,6 +25,7 @@ from leveret.tasks.worker.request import finish_request_hooks, start_request_hoo
 from leveret.tasks.worker.task_context import AttemptContext
 from leveret.tasks.worker.worker_state import WorkerState
 
+from . import due_time
 from .start import Start
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -99,6 +100,7 @@ class SlotRunner:
         try:
             attempt.claim.wait_for(Resource.POOL)
             for step in start.last_steps:
+                due_time.check(attempt)  # a step may free the call's key
                 await step(request)
             result = await self._run_in_pool(
                 start, context, limits, in_child=in_child, reports_start=reports_start
@@ -236,6 +238,7 @@ def _start(attempt: Attempt, *, in_child: bool) -> None:
     Raises:
         CallExpired, RequeueMessage: the task must not start.
     """
+    due_time.check(attempt)
     attempt.claim.take(in_child=in_child, acks_late=attempt.facts.acks_late)
     expires = attempt.request.expires
     if expires is not None and expires <= clock.now() and not attempt.claim.has_outcome:

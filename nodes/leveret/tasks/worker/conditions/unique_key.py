@@ -43,8 +43,7 @@ from leveret.tasks.support.public_data import printable
 from leveret.tasks.worker import abandoned
 from leveret.tasks.worker.attempt import Attempt, ReceivedCall
 from leveret.tasks.worker.batched_lookup import cancel_on_interruption, lookup_channel
-from leveret.tasks.worker.delays import postpone
-from leveret.tasks.worker.held_messages import RequeueMessage
+from leveret.tasks.worker.held_messages import MustWait, RequeueMessage
 from leveret.tasks.worker.ownership import TaskOwnership
 from leveret.tasks.worker.worker_state import WorkerState
 
@@ -185,17 +184,13 @@ class UniqueKeyManager:
         must_leave = not is_ordered and (
             "x-group-limit" in request.headers or self._waiting_count >= WAITING_CALLS_MAX
         )
+        can_leave = self._transport.connection.capabilities.is_leveret
         self._waiting_count += 1
         try:
-            while True:
-                with trio.move_on_after(RETRY_DELAY_MAX_S if must_leave else inf):
-                    await self._held_messages.hold_until(partial(self._poll, line, key, request))
-                    return True
-                name = self._ownership.call_name(request, attempt.delivery)
-                if await postpone(
-                    self._transport, request, attempt.delivery, RETRY_DELAY_MAX_S, name=name
-                ):
-                    raise RequeueMessage
+            with trio.move_on_after(RETRY_DELAY_MAX_S if must_leave and can_leave else inf):
+                await self._held_messages.hold_until(partial(self._poll, line, key, request))
+                return True
+            raise MustWait(RETRY_DELAY_MAX_S)
         finally:
             self._waiting_count -= 1
 
