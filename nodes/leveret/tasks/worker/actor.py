@@ -6,6 +6,7 @@ Whatever has to wait runs in a trio task of the worker's nursery, and answers th
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, assert_never
@@ -47,6 +48,7 @@ from .worker_state import WorkerState
 log = logging.getLogger("leveret.tasks.worker")
 
 _ACCEPTING_ACTIONS: Final = (Action.RUN, Action.ISOLATE, Action.REVOKE, Action.FAIL)
+_Work = Callable[..., Awaitable[object]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +81,8 @@ class WorkerActor(Actor[WorkerMessage]):
         self._journal = journal
         self._unstarted: list[Message] = []
         """The deliveries that a shutdown has withdrawn."""
+        self._spawned: deque[tuple[Message, str, _Work, tuple[object, ...]]] = deque()
+        """The work of the trio tasks that haven't begun yet, oldest first."""
 
     async def run(self) -> None:
         """Receive messages until the mailbox is closed. A crash ends the worker."""
@@ -210,23 +214,19 @@ class WorkerActor(Actor[WorkerMessage]):
             # Revoked calls count as short tasks, or many of them would hold up those behind them.
             self._worker.prefetch.record_runtime(result.runtime_s or 0.0)
 
-    def _spawn(
-        self, delivery: Message, queue: str, work: Callable[..., Awaitable[object]], *args: object
-    ) -> None:
+    def _spawn(self, delivery: Message, queue: str, work: _Work, *args: object) -> None:
         try:
-            self.pipeline.nursery.start_soon(self._guard, delivery, queue, work, args, name=queue)
+            self.pipeline.nursery.start_soon(self._do_oldest_work, name="call")
         except RuntimeError:
             log.debug("the worker has stopped, so the broker takes back a message of %s", queue)
+        else:
+            self._spawned.append((delivery, queue, work, args))
 
     # In the nursery
 
-    async def _guard(
-        self,
-        delivery: Message,
-        queue: str,
-        work: Callable[..., Awaitable[object]],
-        args: tuple[object, ...],
-    ) -> None:
+    async def _do_oldest_work(self) -> None:
+        # Trio starts its tasks in any order, but calls must line up in the order of their queue.
+        delivery, queue, work, args = self._spawned.popleft()
         try:
             await work(*args)
         except MustWait as wait:

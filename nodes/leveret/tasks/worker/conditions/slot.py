@@ -90,13 +90,13 @@ class SlotRunner:
         attempt.claim.wait_for(Resource.SLOT)
         threads = None if needs_loop_before_start else start.threads
         if threads is not None and self._worker.pools.can_use_thread_pool(task, limits):
+            if threads is self.threads and self._worker.pools.has_line:
+                await self._worker.pools.wait_in_line()
             return await threads.run(
                 partial(self._run_in_thread, attempt), partial(self._may_defer_wakeup, attempt)
             )
-        if start.slots is not None and start.slots.available_tokens:
-            start.slots.acquire_nowait()  # saves a pass through the event loop
-        elif start.slots is not None:
-            await self._worker.pools.wait_for_slot(start.slots)
+        if start.slots is not None:
+            await self._worker.pools.take_slot(start.slots)
         try:
             attempt.claim.wait_for(Resource.POOL)
             for step in start.last_steps:

@@ -16,6 +16,7 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sized
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
@@ -103,6 +104,9 @@ class ExecutionPools:
         self._culprit_limiter = trio.CapacityLimiter(concurrency)
         self._slot_waiter_count = 0
         self._queued_jobs: Sized = ()
+        self._line = trio.StrictFIFOLock()
+        """Keeps the calls of a worker with one slot in order. Some wait for it in the limiter, and
+        others in the thread pool's queue, so each holds this until none can overtake it."""
         self.runs_in_worker_process = False
         """Whether any tasks run in the worker's own process."""
 
@@ -175,13 +179,35 @@ class ExecutionPools:
             return self._async_slots
         return self._slots
 
-    async def wait_for_slot(self, slots: trio.CapacityLimiter) -> None:
+    async def take_slot(self, slots: trio.CapacityLimiter) -> None:
         """Acquire a slot of `slot_limiter`, and count as waiting until then."""
+        is_only_slot = slots is self._slots and slots.total_tokens == 1
+        would_overtake = is_only_slot and (self._queued_jobs or self.has_line)
+        if slots.available_tokens and not would_overtake:
+            slots.acquire_nowait()  # saves a pass through the event loop
+            return
         self._slot_waiter_count += 1
         try:
-            await slots.acquire()
+            async with self._line if is_only_slot else nullcontext():
+                if is_only_slot and self._queued_jobs:
+                    await self._threads.run(lambda: None)  # lets the earlier jobs start
+                await slots.acquire()
         finally:
             self._slot_waiter_count -= 1
+
+    @property
+    def has_line(self) -> bool:
+        """Whether a job for the shared thread pool must `wait_in_line` first."""
+        return self._line.locked()
+
+    async def wait_in_line(self) -> None:
+        """Wait until the earlier calls outside the thread pool have had the only slot."""
+        self._slot_waiter_count += 1
+        try:
+            await self._line.acquire()
+        finally:
+            self._slot_waiter_count -= 1
+        self._line.release()
 
     def count_waiting(self) -> int:
         """Return how many tasks wait for a slot. Any thread may call this."""
@@ -197,9 +223,9 @@ class ExecutionPools:
 
     def open_thread_pool(self, nursery: trio.Nursery) -> thread_pool.ThreadPool:
         """Return a thread pool that uses this worker's slots."""
-        pool = thread_pool.ThreadPool(nursery, self._slots, self._thread_limiter)
-        self._queued_jobs = pool.queued_jobs
-        return pool
+        self._threads = thread_pool.ThreadPool(nursery, self._slots, self._thread_limiter)
+        self._queued_jobs = self._threads.queued_jobs
+        return self._threads
 
     def can_use_thread_pool(self, task: Task[..., Any, Any], limits: TimeLimits) -> bool:
         """Return whether a task may run in the shared thread pool."""
