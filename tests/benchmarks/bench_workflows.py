@@ -33,7 +33,7 @@ from typing import NamedTuple
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from leveret.client.blocking import connect
-from leveret.task_protocol.histories.records import wakeup_queue_name
+from leveret.task_protocol.histories.names import wakeup_queue_name
 from leveret.tasks import App
 from tests.benchmarks.bench_lists import Caller
 from tests.benchmarks.bench_tasks import cpu_s, start_broker

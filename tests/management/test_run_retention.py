@@ -152,7 +152,7 @@ async def test_a_run_that_is_kept_forever_needs_no_timer(options):
 
 
 async def test_a_restarted_node_expires_the_runs_of_older_workers_but_never_early(monkeypatch):
-    monkeypatch.setattr(WorkflowActivation, "_expiry_reason", "")
+    monkeypatch.setattr(WorkflowActivation, "_expiry_rule", "")
     app, order = make_order(timeout=86_400)
     async with managed() as here:
         async with worker(app, here.cluster.url):
@@ -177,7 +177,7 @@ async def test_runs_expire_on_time_after_their_wakeups_were_lost(monkeypatch, lo
     async with managed() as here, AsyncExitStack() as workers:
         with monkeypatch.context() as patch:
             if loss == "older worker":
-                patch.setattr(WorkflowActivation, "_expiry_reason", "")
+                patch.setattr(WorkflowActivation, "_expiry_rule", "")
             async with worker(app, here.cluster.url):
                 await order.start_async("bad", 0)
                 await order.start_async("good")

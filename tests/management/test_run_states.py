@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from leveret.management.task_services.workflows import run_states
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Reopen
 from leveret.tasks import App
 from leveret.tasks.workflows import Cancelled, UnknownRun
 from leveret.tasks.workflows.activation import WorkflowActivation
@@ -42,7 +42,7 @@ async def test_states_and_results_need_no_worker() -> None:
             await trio.sleep(2)
         async with worker(seen.app, here.cluster.url):
             _, done, failed, cancelled = runs = [seen.run(name) for name in names]
-            await done._send_async(records.Record(records.REOPEN, "invalid", epoch="0.0"))
+            await done._send_async(Reopen("invalid", epoch="0.0"))
             found = [await run.status_async() for run in runs]
             assert ["RUNNING", "SUCCESS", "FAILURE", "FAILURE"] == found
             assert "x" * 150_000 == await done

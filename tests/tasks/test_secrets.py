@@ -28,7 +28,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from leveret.client import connect
-from leveret.task_protocol.histories.records import history_queue_name
+from leveret.task_protocol.histories.names import history_queue_name
 from leveret.tasks import App, chord
 from leveret.tasks.execution.step_errors import PickledByState, step_error_to_dict
 from leveret.tasks.protocol import serialization

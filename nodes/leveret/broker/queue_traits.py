@@ -13,7 +13,7 @@ from leveret.amqp.fields import encode_table
 from leveret.catalog.delay_queues import delaying_exchange
 from leveret.catalog.model import DELAY_QUEUE_PREFIX, RETAINED_STREAM, Queue
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX, FAILURE_HEADER
-from leveret.task_protocol.histories.records import QUEUE_PREFIX, is_history_queue
+from leveret.task_protocol.histories.names import QUEUE_PREFIX, is_history_queue
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, RESULT_STREAM, REVOCATION_STREAM
 
 if TYPE_CHECKING:

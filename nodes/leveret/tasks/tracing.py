@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from leveret.client import Properties
 from leveret.client import tracing as messages
 from leveret.task_protocol.events import EXCHANGE as EVENTS
-from leveret.task_protocol.histories.records import QUEUE_PREFIX as WORKFLOWS
+from leveret.task_protocol.histories.names import QUEUE_PREFIX as WORKFLOWS
 from leveret.task_protocol.names import RESULT_STREAM
 
 from . import signals, states

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import trio
 from trio.testing import MockClock
 
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Timer, Wakeup
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.beat.leader import NEVER
 from leveret.tasks.schedules import has_fixed_times
@@ -92,8 +92,8 @@ async def skip_to_timers(
     run = WorkflowActivation.run
     join = Batcher.join
 
-    async def record_timer(writer: RunWriter, wakeup: records.Record, due_ms: int) -> None:
-        if wakeup.kind == records.TIMER:
+    async def record_timer(writer: RunWriter, wakeup: Wakeup, due_ms: int) -> None:
+        if isinstance(wakeup, Timer):
             heappush(timers, due_ms)
         await wake_at(writer, wakeup, due_ms)
 

@@ -27,7 +27,7 @@ from leveret.protocols.amqp10 import performatives
 from leveret.protocols.amqp10.codec import encode_frame
 from leveret.protocols.amqp10.values import Described, Symbol
 from leveret.protocols.stream import frames
-from leveret.task_protocol.histories.records import history_queue_name
+from leveret.task_protocol.histories.names import history_queue_name
 from tests.protocols.stomp import talk as stomp
 from tests.support import crowds, stream_client
 from tests.support.crowds import QUEUE, STREAM, Step, call

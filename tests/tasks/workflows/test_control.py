@@ -6,8 +6,7 @@ import threading
 import pytest
 import trio
 
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Reopen
 from leveret.tasks import App
 from leveret.tasks.workflows import Cancelled, TimedOut, UnknownRun, current_step, steps
 from leveret.testing.tasks import worker
@@ -26,7 +25,7 @@ def note(done):
 
 
 async def reopen(run, id_="reopen"):
-    await run._send_async(Record(records.REOPEN, id_, epoch="0.0"))
+    await run._send_async(Reopen(id_, epoch="0.0"))
 
 
 async def test_no_waiting_step_starts_after_a_cancel(

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import names
+from leveret.task_protocol.histories.records import Signal, StepDone
 from leveret.tasks.routing import Exchange, Queue
 from leveret.tasks.workflows import Cancelled, NoAnswer, UnknownRun, messages, wakeup_consumer
 from leveret.testing.tasks import worker
@@ -298,9 +298,7 @@ async def test_a_signal_counts_if_its_record_is_stored_long_after_its_wakeup(
 ):
     async with leveret_worker(app), channel_of(app) as channel:
         run = await cart.send()
-        signal = messages.set_record_value(
-            Record(records.SIGNAL, "late", name="add"), "end", "json"
-        )
+        signal = messages.set_record_value(Signal("late", name="add"), "end", "json")
         await publish(channel, messages.wakeup_message(signal, run._history_queue))
         await trio.sleep(40)
         await publish(channel, messages.history_message(signal, run._history_queue))
@@ -314,9 +312,9 @@ async def test_foreign_messages_in_the_queues_of_a_workflow_do_no_harm(
 ):
     async with leveret_worker(app), channel_of(app) as channel:
         run = await cart.send()
-        for queue in (run._history_queue, records.wakeup_queue_name(cart.name)):
+        for queue in (run._history_queue, names.wakeup_queue_name(cart.name)):
             await channel.publish(b"junk", queue)
-            odd = Properties(type=records.STEP_DONE, headers={"run": 7, "after": "x"})
+            odd = Properties(type=StepDone.kind, headers={"run": 7, "after": "x"})
             await channel.publish(b"junk", queue, properties=odd)
         await run.signal_async("add", "end")
 

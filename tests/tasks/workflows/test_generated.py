@@ -23,7 +23,7 @@ MISTAKES = {
     "order of runs": (
         35,
         SourceEdit(
-            f"{HERE}.wakeup_consumer:_repeat_delay_ms", "if wakeup.ordered_group", "if False"
+            f"{HERE}.wakeup_consumer:_repeat_delay_ms", "and wakeup.ordered_group", "and False"
         ),
     ),
     "no end": (

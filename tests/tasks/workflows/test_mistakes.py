@@ -8,9 +8,8 @@ import threading
 import pytest
 import trio
 
-from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Reopen, Start
 from leveret.tasks import chord, group
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.exceptions import OperationalError
@@ -128,7 +127,7 @@ async def test_checking_a_history_sends_nothing(app, mail, sent):
         ids.append(mail.delay().id)
 
     ids = []
-    start = Record(records.START, "1", content_type="application/json", body=b"[[], {}]")
+    start = Start("1", content_type="application/json", body=b"[[], {}]")
 
     assert main.misfit(History([start]), "1") is None
     assert (1, 0) == (len(ids), len(sent))
@@ -169,7 +168,7 @@ async def test_a_resumed_run_sends_only_the_call_that_failed(
         run = await main.send()
         with pytest.raises(OperationalError):
             await run
-        await run._send_async(Record(records.REOPEN, "reopen", epoch="0.0"))
+        await run._send_async(Reopen("reopen", epoch="0.0"))
         await trio.sleep(5)
 
     assert ["(1,)", "(2,)", "(2,)"] == tried

@@ -5,7 +5,16 @@ import trio
 
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import (
+    Cancel,
+    Retry,
+    Signal,
+    Start,
+    StepDone,
+    StepFailed,
+    Version,
+    WorkerMarker,
+)
 from leveret.tasks import App, states
 from leveret.tasks.workflows import Cancelled, Mismatch, messages
 from leveret.tasks.workflows.flow import WorkflowDefinition
@@ -24,7 +33,7 @@ class Run:
     """A replay whose records the test writes."""
 
     def __init__(self, function, stored=(), *, record_format=0, lost_workers=()):
-        start = Record(records.START, "id", format=record_format)
+        start = Start("id", format=record_format)
         self.stored = list(stored) or [messages.set_record_value(start, [[], {}], "json")]
         self.history = History(self.stored)
         self.history.lost_workers = list(lost_workers)
@@ -45,16 +54,16 @@ class Run:
     def complete_step(self, place, value=None, name="step", epoch=None):
         meta = to_task_meta(value)
         after = self.open_steps[place].after_record_number if place in self.open_steps else 0
-        kind = records.STEP_DONE if meta.status == states.SUCCESS else records.STEP_FAILED
-        record = Record(kind, place=place, name=name, after=after)
+        record_type = StepDone if meta.status == states.SUCCESS else StepFailed
+        record = record_type(step_id=place, name=name, after=after)
         record.epoch = epoch or self.history.epoch
         self.add(messages.set_record_value(record, meta.to_wire(), "json"))
 
     def signal(self, name, payload=None):
-        self.add(messages.set_record_value(Record(records.SIGNAL, name=name), payload, "json"))
+        self.add(messages.set_record_value(Signal(name=name), payload, "json"))
 
-    def cancel(self, name=""):
-        self.add(Record(records.CANCEL, name=name))
+    def cancel(self, *, is_forced=False):
+        self.add(Cancel(is_forced=is_forced))
 
     def _catch_up(self):
         self.replay.catch_up(len(self.stored))
@@ -318,7 +327,7 @@ def test_a_payment_that_is_under_way_at_a_cancel_is_refunded():
 
 def test_a_forced_cancel_abandons_a_call_that_never_ends():
     run = Run(paying([]))
-    run.cancel(records.FORCED_CANCEL)
+    run.cancel(is_forced=True)
 
     with pytest.raises(Cancelled):
         run.result.unwrap()
@@ -428,8 +437,8 @@ def test_a_run_that_an_earlier_release_continued_after_a_cancel_still_matches_it
     run.complete_step("1.1.1", ConnectionError())
     run.cancel()
     run.complete_step("1.2.1")
-    before = [one for one in run.stored if one.kind != records.VERSION]
-    shipped = Record(records.STEP_DONE, place="2", name="step", epoch="0.0", after=3, format=2)
+    before = [one for one in run.stored if not isinstance(one, Version)]
+    shipped = StepDone(step_id="2", name="step", epoch="0.0", after=3, format=2)
 
     assert "sleep" == Run(main, before).open_steps["2"].name
     assert Run(main, [*before, shipped]).result.unwrap() is None
@@ -456,7 +465,7 @@ def test_late_handlers_and_waits_get_their_signals_in_the_stored_order():
 def test_a_run_keeps_the_old_code_if_a_dead_worker_may_have_had_it(versions, expected):
     run = Run(old)
     run.signal("go")
-    marker = Record(records.WORKER_MARKER, versions=versions)
+    marker = WorkerMarker(versions=versions)
 
     assert expected == Run(new, run.stored, lost_workers=[marker]).open_steps["2"].name
 
@@ -478,9 +487,9 @@ def test_a_retry_repeats_a_step_and_keeps_its_siblings(keeps_key):
     for place, value in zip(places, [None, LookupError(), None, None], strict=True):
         run.complete_step(place, value)
     keys = [run.history.step_key(place) for place in places]
-    retry = Record(records.RETRY, place="2.1.1", epoch="0.0")
+    retry = Retry(step_id="2.1.1", epoch="0.0")
     if keeps_key:
-        run.stored.append(Record(records.VERSION, name=records.KEPT_KEYS_VERSION, epoch="0.0"))
+        run.stored.append(Version(name=records.KEPT_KEYS_VERSION, epoch="0.0"))
     run = Run(main, [*run.stored, retry, retry])
 
     assert ["2.1.1"] == list(run.open_steps)
@@ -514,7 +523,7 @@ def test_no_step_gets_an_exact_value_before_older_workers_are_kept_out():
         await flow.call(step, await flow.wait_for("go"))
 
     run = Run(main, record_format=records.RECORD_FORMAT)
-    run.history.add(messages.set_record_value(Record(records.SIGNAL, name="go"), {7: 1}, "json"))
+    run.history.add(messages.set_record_value(Signal(name="go"), {7: 1}, "json"))
     run.replay.catch_up(1)
 
     assert run.replay.waits_for_version_record

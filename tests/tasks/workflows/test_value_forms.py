@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Version
 from leveret.tasks.workflows.stored.plain_values import EXACT_VALUES_VERSION, PLAIN_FORMAT
 from leveret.tasks.workflows.writer import RunWriter
 
@@ -49,7 +50,8 @@ def versions(monkeypatch):
 
     async def watched(self, *written):
         await write(self, *written)
-        epochs.extend(one.epoch for one in written if one.name == EXACT_VALUES_VERSION)
+        versions = (one for one in written if isinstance(one, Version))
+        epochs.extend(one.epoch for one in versions if one.name == EXACT_VALUES_VERSION)
 
     monkeypatch.setattr(RunWriter, "write", watched)
     return epochs

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from leveret.client.typed_values import ValidationError
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Signal
 from leveret.tasks.workflows import Cancelled
 from leveret.tasks.workflows.replay import Replay
 from tests.support.management.workflows import RUNS, serving
@@ -85,9 +85,7 @@ async def test_a_run_outlives_wrong_signals(app, leveret_worker, done, wait, kil
         for payload in (True, None, Comment("hay")):
             await run.signal_async("decision", payload)
         for kind in ("application/json", "image/png"):
-            await run._send_async(
-                records.Record(records.SIGNAL, kind, name="decision", content_type=kind, body=b"{")
-            )
+            await run._send_async(Signal(kind, name="decision", content_type=kind, body=b"{"))
         with pytest.raises(ValidationError, match="approved"):
             await run.update_async("decision", {})
         await run.signal_async("decision", Decision(approved=True))

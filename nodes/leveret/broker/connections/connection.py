@@ -48,7 +48,7 @@ from leveret.broker.queues.leader.consumer import WINDOW_BYTES, WINDOW_MESSAGES
 from leveret.broker.queues.messages import ConsumerCancelled, ConsumerFailed, Deliver, LeaderChanged
 from leveret.broker.queues.protocol import DeliveriesWritten
 from leveret.extensions import liveness
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 
 from .codec import Codec
 from .context import ConnectionContext

@@ -16,7 +16,7 @@ from leveret.broker.arguments import decode_arguments
 from leveret.broker.settings.table import HARMFUL_KEYS
 from leveret.catalog.model import Binding, CatalogModel, Exchange, Queue
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.task_protocol.names import RESULT_STREAM, SCHEDULER_PREFIXES
 
 from .stored import unmarked_queues
@@ -72,14 +72,14 @@ def is_retention_policy(pattern: str, queue: Queue) -> bool:
 
 def is_listing_exchange(name: str, *, is_internal: bool) -> bool:
     """Return whether an exchange lists the runs of a workflow that are in one state."""
-    return is_internal and records.is_history_queue(name)
+    return is_internal and names.is_history_queue(name)
 
 
 def marked_kind(name: str, arguments: Mapping[str, object]) -> SystemKind | None:
     """Return the kind that a declaration states. An unknown kind counts as none."""
     kind = arguments.get(SYSTEM_ARGUMENT)
     # The names of these kinds say which run or task queue they belong to.
-    if kind == "history" and not records.is_history_queue(name):
+    if kind == "history" and not names.is_history_queue(name):
         return None
     if kind == "failed" and not name.startswith(FAILED_QUEUE_PREFIX):
         return None

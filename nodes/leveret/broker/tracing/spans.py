@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from leveret.amqp.delivery import record_offsets
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 
 from .archive import EventKind
 from .fingerprints import RawBytes

@@ -10,7 +10,7 @@ from leveret.cli.control_client import call_node
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.routing.exchanges import ExchangeInfo
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.names import is_bookkeeping
 
 

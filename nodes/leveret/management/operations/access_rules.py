@@ -22,7 +22,7 @@ from leveret.broker.announcements.event_exchange import EVENT_EXCHANGE, EVENT_EX
 from leveret.broker.channels.operations.names import locked_queue_error
 from leveret.broker.outside_users import settle
 from leveret.broker.stream_arguments import is_stream, not_supported_error
-from leveret.task_protocol.histories.records import history_queue_name
+from leveret.task_protocol.histories.names import history_queue_name
 
 from .catalog_access import vhost_not_found
 from .context import NodeContext

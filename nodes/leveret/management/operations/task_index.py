@@ -17,7 +17,7 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.interfaces import read_record
-from leveret.task_protocol.histories.records import QUEUE_PREFIX
+from leveret.task_protocol.histories.names import QUEUE_PREFIX
 from leveret.task_protocol.ids import UUID_PATTERN
 
 from .task_queues import READ_BYTES_MAX, TaskQueues

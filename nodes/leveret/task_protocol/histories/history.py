@@ -12,63 +12,83 @@ from collections.abc import Iterable
 from itertools import takewhile
 from typing import Final
 
-from . import records
+from . import names, records, run_states
 from .keys import StepKeys
-from .records import Record
+from .records import (
+    AcceptArguments,
+    AttemptFailed,
+    Cancel,
+    DirectSend,
+    Ended,
+    EndNotice,
+    Expired,
+    Expiry,
+    IdFreed,
+    Input,
+    Interrupted,
+    Paused,
+    Query,
+    Record,
+    Released,
+    Reopen,
+    ReplayedRecord,
+    Restart,
+    Resumed,
+    Retry,
+    SetAside,
+    Signal,
+    Start,
+    StepClosed,
+    StepDone,
+    StepError,
+    StepFailed,
+    StepRecord,
+    StepSent,
+    StepStarted,
+    StepWarning,
+    Version,
+    Watch,
+)
 
 CONSUMED_IDS_KEPT: Final = 200
 """The number of IDs from before the previous restart that a workflow run keeps, to detect
 duplicates."""
-_INPUT_KINDS: Final = frozenset({records.SIGNAL, records.CANCEL})
-_RESULT_KINDS: Final = frozenset({records.STEP_DONE, records.STEP_FAILED})
-_UNTRIED_REASONS: Final = frozenset({records.CANCEL, records.NOT_CALLED})
 _CALL_STEPS: Final = frozenset({"function", "task", "workflow"})
-_STEP_KINDS: Final = _RESULT_KINDS | {
-    records.STEP_STARTED,
-    records.STEP_SENT,
-    records.ATTEMPT_FAILED,
-    records.STEP_CLOSED,
-}
 
 
-def end_state(end: Record) -> str:
-    """Return the state of a run that has ended with this record."""
-    return records.CANCELLED if end.step == records.CANCEL else end.name
-
-
-def _key_name(first: Record) -> str:
-    return first.key or first.place
+def _key_name(first: StepRecord) -> str:
+    return first.key_name or first.step_id
 
 
 class History:
     """The valid records of one workflow run, added in the order in which its queue stores them."""
 
     def __init__(self, stored_records: Iterable[Record] = ()) -> None:
-        self.start: Record | None = None
-        self.latest_start: Record | None = None
+        self.start: Start | None = None
+        self.latest_start: Start | Restart | None = None
         """The record of the latest restart, or else of the start. It holds the workflow's
         arguments."""
-        self.events: list[Record] = []
+        self.events: list[ReplayedRecord] = []
         """The records that are needed to replay the workflow's code."""
-        self.steps: dict[str, Record] = {}
+        self.steps: dict[str, StepRecord] = {}
         """The first record of each step, by step ID."""
         self.was_cancelled = False
         """Whether the run has ever got a cancel, even if a retry has taken that back."""
-        self.results: dict[str, Record] = {}
-        self.closed_steps: dict[str, Record] = {}
-        self.versions: dict[str, Record] = {}
-        self.warnings: dict[str, Record] = {}
+        self.results: dict[str, StepDone | StepFailed] = {}
+        self.closed_steps: dict[str, StepClosed] = {}
+        self.versions: dict[str, Version] = {}
+        self.warnings: dict[str, StepWarning] = {}
         """The reports of steps whose arguments differed in a replay, by step ID."""
         self.accepted_position = 0
         """The position up to which an operator has accepted changed arguments."""
         self.accepted_sends: set[str] = set()
         """The keys of the direct sends whose arguments may have changed."""
-        self.direct_sends: dict[str, Record] = {}
+        self.direct_sends: dict[str, DirectSend] = {}
         """The calls that the code has sent outside a step, by key."""
-        self.set_aside: dict[str, Record] = {}
-        """The reports of signals that the run doesn't use, by `signal_key`."""
-        self.forced_cancel: Record | None = None
-        self.terminating_cancel: Record | None = None
+        self.set_aside: dict[str, SetAside] = {}
+        """The reports of signals that the run doesn't use, by their keys."""
+        self.forced_cancel: Cancel | None = None
+        self.terminating_cancel: Cancel | None = None
         self.stopped_steps: set[str] = set()
         """The IDs of the steps that a failure had stopped, before the run was reopened."""
         self.reopened_children: set[str] = set()
@@ -89,13 +109,13 @@ class History:
         self.pending_requests: dict[str, Record] = {}
         """The start, watch and update records whose senders are waiting for a reply, by record
         ID."""
-        self.end_record: Record | None = None
+        self.end_record: Ended | None = None
         self.is_id_free = False
         """Whether the run has ended so long ago that a new start replaces it."""
         self.is_expired = False
-        self.pause_record: Record | None = None
-        self.recent_pauses: list[Record] = []
-        """The PAUSED records that were added since the run last made progress on a step."""
+        self.pause_record: Paused | None = None
+        self.recent_pauses: list[Paused] = []
+        """The pauses that were added since the run last made progress on a step."""
         self.may_be_listed = False
         """Whether the run may be in a list of paused or ended runs. These lists are kept as
         bindings."""
@@ -114,7 +134,7 @@ class History:
         self._seen_ids: dict[str, None] = {}
         self._consumed_ids: dict[str, None] = {}
         """The IDs of the records that the workflow had consumed before its latest restart."""
-        self._begun_by_step_key: dict[str, Record] = {}
+        self._begun_by_step_key: dict[str, StepStarted] = {}
         self._lone_failures: set[Record] = set()
         """The failures of tasks that the run had no reason to revoke."""
         self._event_count = 0
@@ -127,24 +147,36 @@ class History:
         if self.start is None or not self.start.ordered_group or self.steps or self.restart_count:
             return False
         pause = self.pause_record
-        if self.may_be_listed and (pause is None or pause.name != records.STUCK_PAUSE_NAME):
+        if self.may_be_listed and (pause is None or not pause.is_stuck):
             return False
-        return all(event.kind != records.CANCEL for event in self.events)
+        return not self.cancels
+
+    @property
+    def cancels(self) -> list[Cancel]:
+        """The cancels among the events."""
+        return [event for event in self.events if type(event) is Cancel]
+
+    @property
+    def step_events(self) -> list[StepRecord]:
+        """The events that are about steps."""
+        return [event for event in self.events if isinstance(event, StepRecord)]
 
     @property
     def awaits_lost_task(self) -> bool:
         """Whether a node has paused the run for a lost task, whose step is still open."""
-        key = self.pause_record.request if self.pause_record else None
+        key = self.pause_record.lost_task if self.pause_record else None
         step = self._begun_by_step_key.get(key or "")
-        return bool(step and step.place not in self.results and step.place not in self.closed_steps)
+        return bool(
+            step and step.step_id not in self.results and step.step_id not in self.closed_steps
+        )
 
     @property
-    def late_parent_cancel(self) -> Record | None:
+    def late_parent_cancel(self) -> ReplayedRecord | None:
         """The parent's cancel, if it had no effect because this run failed at the same time."""
-        if self.start is None or self.state != records.FAILURE:
+        if self.start is None or self.state != run_states.FAILURE:
             return None
-        cancel_id = records.child_cancel_id(self.start.id)
-        after_steps = takewhile(lambda event: not event.place, reversed(self.events))
+        cancel_id = names.child_cancel_id(self.start.id)
+        after_steps = takewhile(lambda one: not isinstance(one, StepRecord), reversed(self.events))
         return next((event for event in after_steps if event.id == cancel_id), None)
 
     @property
@@ -156,19 +188,19 @@ class History:
     def state(self) -> str:
         """The run's state: RUNNING, PAUSED, SUCCESS, FAILURE or CANCELLED."""
         if self.end_record is not None:
-            return end_state(self.end_record)
-        return records.STATE_RUNNING if self.pause_record is None else records.STATE_PAUSED
+            return self.end_record.state
+        return run_states.RUNNING if self.pause_record is None else run_states.PAUSED
 
     def has_record(self, id_: str) -> bool:
         """Return whether the record with this ID has been added."""
         return id_ in self._seen_ids or id_ in self._consumed_ids
 
-    def is_about_end(self, record: Record) -> bool:
+    def is_about_end(self, record: Expiry | EndNotice) -> bool:
         """Return whether a record refers to the current end, and not to an earlier end or run."""
         if self.start is None or self.end_record is None:
             return False
         current = self.start.id, self.epoch, self.reopen_count
-        return (record.request, record.epoch, record.after) == current
+        return (record.start_id, record.epoch, record.reopen_count) == current
 
     def step_key(self, step_id: str) -> str:
         """Return a step's idempotency key.
@@ -198,26 +230,31 @@ class History:
             self._seen_ids[record.id] = None
             if is_known:
                 return False
-        if self.is_expired and record.kind in records.CONTINUING_KINDS:
+        if self.is_expired and isinstance(record, Retry | Reopen):
             return False
-        if record.reply_to and record.kind != records.QUERY:
+        if record.reply_to and not isinstance(record, Query):
             self.pending_requests[record.id] = record
-        if record.kind in _STEP_KINDS:
+        if isinstance(record, StepRecord):
             return self._add_step(record)
-        if record.kind in _INPUT_KINDS:
-            self._append_event(record)
-        elif record.kind == records.START and self.start is None:
-            self.start = self.latest_start = record
-            self.has_old_records = not record.format
-            self.keys = StepKeys(record.id, self.epoch)
-        elif record.kind == records.INTERRUPTED:
-            self.keys.earlier_attempts[record.request or ""] += 1
-        elif record.kind == records.RESTART and record.after > self.restart_count:
-            return self._apply_restart(record)
-        elif record.kind == records.REOPEN and record.request:
-            return self._reopen_for_parent(record)
-        elif record.kind not in {records.START, records.WATCH, records.QUERY}:
-            return record.epoch == self.epoch and self._add_run_record(record)
+        match record:
+            case Signal():
+                self._append_event(record)
+            case Start() if self.start is None:
+                self.start = self.latest_start = record
+                self.has_old_records = not record.format
+                self.keys = StepKeys(record.id, self.epoch)
+            case Start() | Watch() | Query():
+                pass
+            case Cancel():
+                self._add_cancel(record)
+            case Interrupted():
+                self.keys.earlier_attempts[record.step_key or ""] += 1
+            case Restart() if record.restart_count > self.restart_count:
+                return self._apply_restart(record)
+            case Reopen() if record.cancel_id:
+                return self._reopen_for_parent(record)
+            case _:
+                return record.epoch == self.epoch and self._add_run_record(record)
         return True
 
     def consumed_ids_at(self, position: int, unread_ids: set[str]) -> dict[str, None]:
@@ -228,7 +265,7 @@ class History:
         return dict.fromkeys([*earlier, *read])
 
     @staticmethod
-    def with_consumed_ids(restart: Record, consumed_ids: Iterable[str]) -> Record:
+    def with_consumed_ids(restart: Restart, consumed_ids: Iterable[str]) -> Restart:
         """Prepend `consumed_ids` to the body of a restart record, as one line of JSON."""
         restart.body = json.dumps(list(consumed_ids)).encode() + b"\n" + restart.body
         return restart
@@ -240,105 +277,109 @@ class History:
         """
         return {self.start, self.latest_start, *self.events, *self.pending_requests.values()}
 
-    def _append_event(self, record: Record) -> None:
+    def _append_event(self, record: ReplayedRecord) -> None:
         self._event_count += 1
         record.position = self._event_count
         self.events.append(record)
-        self.was_cancelled |= record.kind == records.CANCEL
-        if record.kind == records.CANCEL and record.reason == records.TERMINATE:
-            self.terminating_cancel = self.terminating_cancel or record
-        if record.kind == records.CANCEL and record.name == records.FORCED_CANCEL:
-            self.forced_cancel = self.forced_cancel or record
-        elif record.epoch and not record.format:
+        if record.epoch and not record.format:
             # Such a writer has let the run continue after a forced cancel.
             self.has_old_records = True
             self.forced_cancel = None
 
-    def _add_step(self, record: Record) -> bool:
+    def _add_cancel(self, cancel: Cancel) -> None:
+        self._append_event(cancel)
+        self.was_cancelled = True
+        if cancel.terminates:
+            self.terminating_cancel = self.terminating_cancel or cancel
+        if cancel.is_forced:
+            self.forced_cancel = self.forced_cancel or cancel
+
+    def _add_step(self, record: StepRecord) -> bool:
         if self.start is None:
             self.is_start_missing = True
             return False
         # A task or a child workflow wrote this record, and knows only the step's key.
-        if not record.place:
-            begun = self._begun_by_step_key.get(record.request or "")
+        if not record.step_id:
+            begun = self._begun_by_step_key.get(record.request_id or "")
             if begun is None:
                 return False
-            record.place = begun.place
+            record.step_id = begun.step_id
             record.name = begun.name
         elif record.epoch != self.epoch:
             return False
-        step_id = record.place
-        if record.kind == records.STEP_CLOSED and (
+        step_id = record.step_id
+        if step_id in self.results:
+            return False
+        if type(record) is StepClosed and (
             step_id not in self.steps or step_id in self.closed_steps
         ):
             return False
-        if step_id in self.results or (
-            record.kind == records.STEP_STARTED and step_id in self.steps
-        ):
+        if type(record) is StepStarted and step_id in self.steps:
             return False
         self.steps.setdefault(step_id, record)
         self.recent_pauses.clear()
-        if record.kind == records.STEP_STARTED:
+        if type(record) is StepDone or type(record) is StepFailed:
+            self.results[step_id] = record
+            if type(record) is StepFailed and self._has_failed_alone(record):
+                self._lone_failures.add(record)
+            self.pending_requests.pop(record.request_id or "", None)
+        elif type(record) is StepStarted:
             key = self.step_key(step_id)
             self._begun_by_step_key[key] = record
             if self.keys.are_kept:  # its next result has the same ID
                 self._seen_ids.pop(key, None)
-        elif record.kind == records.STEP_CLOSED:
+        elif type(record) is StepClosed:
             self.closed_steps[step_id] = record
-        elif record.kind in _RESULT_KINDS:
-            self.results[step_id] = record
-            if self._has_failed_alone(record):
-                self._lone_failures.add(record)
-            self.pending_requests.pop(record.request or "", None)
         self._append_event(record)
         return True
 
     def _add_run_record(self, record: Record) -> bool:
-        match record.kind:
-            case records.VERSION if record.name == records.KEPT_KEYS_VERSION:
+        match record:
+            case Version() if record.name == records.KEPT_KEYS_VERSION:
                 self._prepare_retry()
-            case records.VERSION if record.name not in self.versions:
+            case Version() if record.name not in self.versions:
                 self.versions[record.name] = record
                 self._append_event(record)
-            case records.RETRY if record.place in self.steps:
+            case Retry() if record.step_id in self.steps:
                 self._apply_retry(record)
-            case records.REOPEN if self.state == records.FAILURE:
+            case Reopen() if self.state == run_states.FAILURE:
                 self._apply_reopen(record)
-            case records.WARNING if record.place not in self.warnings:
-                self.warnings[record.place] = record
-            case records.ACCEPT_ARGUMENTS:
+            case StepWarning() if record.subject not in self.warnings:
+                self.warnings[record.subject] = record
+            case AcceptArguments():
                 self.accepted_position = self._event_count
                 self.accepted_sends = set(self.direct_sends)
-            case records.DIRECT_SEND if record.key not in self.direct_sends:
+            case DirectSend() if record.key not in self.direct_sends:
                 self.direct_sends[record.key] = record
-            case records.SET_ASIDE:
-                self.set_aside.setdefault(record.key, record)
-                if record.step == records.ANSWERED:
-                    self.pending_requests.pop(record.key, None)
-            case records.PAUSED:
+            case SetAside():
+                self.set_aside.setdefault(record.signal_key, record)
+                if record.is_answered:
+                    self.pending_requests.pop(record.signal_key, None)
+            case Paused():
                 record.position = self._event_count
                 self.pause_record = record
                 self.may_be_listed = True
                 self.recent_pauses.append(record)
-            case records.RESUMED:
+            case Resumed():
                 self.pause_record = None
                 self.may_be_listed = False
-            case records.RELEASED:
-                self.released_position = int(max(self.last_begun_position(()), record.after - 1))
-            case records.ENDED if self.end_record is None and record.after == self.reopen_count:
+            case Released():
+                begun = record.begun_below - 1
+                self.released_position = int(max(self.last_begun_position(()), begun))
+            case Ended() if self.end_record is None and record.reopen_count == self.reopen_count:
                 record.position = self._event_count
                 self.end_record = record
                 self.may_be_listed = True
                 self.released_position = int(self.last_begun_position(()))
-            case records.ID_FREED if self.is_about_end(record):
+            case IdFreed() if self.is_about_end(record):
                 self.is_id_free = True
-            case records.EXPIRED if self.is_about_end(record):
+            case Expired() if self.is_about_end(record):
                 self.is_expired = True
             case _:
                 return False
         return True
 
-    def _apply_restart(self, record: Record) -> bool:
+    def _apply_restart(self, record: Restart) -> bool:
         """Forget all steps, but keep the signals and cancel requests not yet consumed."""
         used, _, record.body = record.body.partition(b"\n")
         try:
@@ -346,21 +387,21 @@ class History:
         except (ValueError, TypeError, RecursionError):
             return False  # The record is malformed, so no worker wrote it.
         self.latest_start = record
-        self.restart_count = record.after
+        self.restart_count = record.restart_count
         self.retry_count = 0
         self.reopen_count = 0
-        self.has_timeout = record.reason != records.REOPEN
+        self.has_timeout = not record.lifts_timeout
         self.events = [
             event
             for event in self.events
-            if event.kind in _INPUT_KINDS and event.id not in self._consumed_ids
+            if isinstance(event, Input) and event.id not in self._consumed_ids
         ]
         for event in self.events:
             event.position = 0
         self.pending_requests = {
             id_: request
             for id_, request in self.pending_requests.items()
-            if request.kind != records.SIGNAL or id_ not in self._consumed_ids
+            if not isinstance(request, Signal) or id_ not in self._consumed_ids
         }
         self._event_count = 0
         self.accepted_position = 0
@@ -381,37 +422,35 @@ class History:
             self.events.remove(cancel)
             del self._seen_ids[cancel.id]  # the parent may cancel it again
 
-    def _apply_retry(self, retry: Record) -> None:
+    def _apply_retry(self, retry: Retry) -> None:
         """Forget a step, and all steps that the run began after this step had ended."""
-        step_id = retry.place
+        step_id = retry.step_id
         first = self.steps[step_id]
-        cancels = [
-            event.position
-            for event in self.events
-            if event.kind == records.CANCEL and event.position > first.after
-        ]
+        cancels = [one.position for one in self.cancels if one.position > first.after]
         closed = [self.closed_steps[step_id].after] if step_id in self.closed_steps else []
         cutoff = min([self.results.get(step_id, first).position, *closed, *cancels])
         cutoff = max(cutoff, first.after + 1)
         forgotten = {step_id} | {at for at, step in self.steps.items() if step.after >= cutoff}
 
-        def is_kept(event: Record) -> bool:
-            if event.kind == records.CANCEL:
+        def is_kept(event: ReplayedRecord) -> bool:
+            if isinstance(event, Signal):
+                return True
+            if isinstance(event, Cancel):
                 return event.position < cutoff
-            if event.kind == records.VERSION:
+            if isinstance(event, Version):
                 return event.after < cutoff
-            if event.kind == records.STEP_CLOSED and event.after >= cutoff:
+            if isinstance(event, StepClosed) and event.after >= cutoff:
                 return False
             # The timer of an unfinished step may already have fired. Drop its record, so that it is
             # set again.
             is_timer = (
-                event.kind == records.STEP_SENT
-                and self.steps[event.place].due_ms > 0
-                and event.step not in {"task", "workflow"}
+                isinstance(event, StepSent)
+                and self.steps[event.step_id].due_ms > 0
+                and event.step_kind not in {"task", "workflow"}
             )
-            return event.place not in forgotten and not is_timer
+            return event.step_id not in forgotten and not is_timer
 
-        keeps_keys = self.keys.are_kept and retry.reason != records.NEW_KEYS
+        keeps_keys = self.keys.are_kept and not retry.renews_keys
         if keeps_keys:
             self._prepare_repeats(forgotten)
         renewed_names = self._names_to_renew(forgotten, retry) if keeps_keys else []
@@ -431,72 +470,71 @@ class History:
         borrowed = [name for first in firsts for name in first.borrowed_keys.splitlines()]
         self.keys.renew_all(self.epoch, kept_names=[*map(_key_name, firsts), *borrowed])
 
-    def _names_to_renew(self, step_ids: set[str], retry: Record) -> list[str]:
+    def _names_to_renew(self, step_ids: set[str], retry: Retry) -> list[str]:
         """Return the names of the keys that these steps have used up."""
         owners = {_key_name(first): first for first in self.steps.values()}
         for first in self.steps.values():
             for name in first.borrowed_keys.splitlines():
-                if name not in owners or owners[name].step not in _CALL_STEPS:
+                if name not in owners or owners[name].step_kind not in _CALL_STEPS:
                     owners[name] = first
 
-        def is_used_up(first: Record) -> bool:
-            result = self.results.get(first.place)
-            if result is not None and result.kind == records.STEP_DONE:
+        def is_used_up(first: StepRecord) -> bool:
+            if isinstance(self.results.get(first.step_id), StepDone):
                 return True
             # With its old key, a child would only report its old end.
-            is_continued = first.place == retry.place and retry.reason == records.SAME_CHILD
-            return first.step == "workflow" and not is_continued
+            is_continued = first.step_id == retry.step_id and retry.keeps_child
+            return first.step_kind == "workflow" and not is_continued
 
-        return [name for name, one in owners.items() if one.place in step_ids and is_used_up(one)]
+        return [name for name, one in owners.items() if one.step_id in step_ids and is_used_up(one)]
 
     def _prepare_repeats(self, step_ids: set[str]) -> None:
         """Keep what these steps need in order to run again with the same keys."""
         for event in self.events:
-            has_failed = event.kind in {records.ATTEMPT_FAILED, records.STEP_FAILED}
-            if has_failed and event.place in step_ids and event.reason not in _UNTRIED_REASONS:
-                self.keys.earlier_attempts[self.step_key(event.place)] += 1
+            if isinstance(event, StepError) and event.step_id in step_ids and not event.is_untried:
+                self.keys.earlier_attempts[self.step_key(event.step_id)] += 1
         for step_id in step_ids:
             may_be_revoked = self.results.get(step_id) not in self._lone_failures
-            if self.steps[step_id].step == "task" and may_be_revoked:
+            if self.steps[step_id].step_kind == "task" and may_be_revoked:
                 self.keys.lift_revocation(self.step_key(step_id))
 
-    def _has_failed_alone(self, result: Record) -> bool:
+    def _has_failed_alone(self, result: StepFailed) -> bool:
         """Return whether a task has failed by itself, while nothing else has happened."""
-        if result.kind != records.STEP_FAILED or result.epoch or result.reason == records.CANCEL:
+        if result.epoch or result.is_cancelled:
             return False
-        began_after = self.steps[result.place].after
+        began_after = self.steps[result.step_id].after
         since = takewhile(lambda event: event.position > began_after, reversed(self.events))
-        return all(event.place == result.place for event in since)
+        return all(isinstance(one, StepRecord) and one.step_id == result.step_id for one in since)
 
-    def _reopen_for_parent(self, reopen: Record) -> bool:
+    def _reopen_for_parent(self, reopen: Reopen) -> bool:
         """Reopen a child that has failed, or that only its parent has cancelled."""
-        cancel_id = reopen.request or ""
-        cancels = [event for event in self.events if event.kind == records.CANCEL]
-        if self.state == records.CANCELLED and all(one.id == cancel_id for one in cancels):
+        cancel_id = reopen.cancel_id or ""
+        cancels = self.cancels
+        if self.state == run_states.CANCELLED and all(one.id == cancel_id for one in cancels):
             self.events = [event for event in self.events if event not in cancels]
             self._seen_ids.pop(cancel_id, None)  # the parent may cancel it again
-        elif self.state != records.FAILURE:
+        elif self.state != run_states.FAILURE:
             return False
         self._apply_reopen(reopen)
         return True
 
-    def _apply_reopen(self, reopen: Record) -> None:
+    def _apply_reopen(self, reopen: Reopen) -> None:
         """Forget the run's end, its last failed children, and the last steps that did no work."""
         last_begun = max((step.after for step in self.steps.values()), default=0)
-        tried = {one.place for one in self.events if one.kind == records.ATTEMPT_FAILED}
+        tried = {one.step_id for one in self.events if isinstance(one, AttemptFailed)}
         self.stopped_steps = {
             step_id
             for step_id, result in self.results.items()
-            if result.reason in _UNTRIED_REASONS
+            if isinstance(result, StepFailed)
+            and result.is_untried
             and result.position > last_begun
             # A task that has been tried must not come back with another key.
-            and (self.steps[step_id].step == "function" or step_id not in tried)
+            and (self.steps[step_id].step_kind == "function" or step_id not in tried)
         }
         children = {
             step_id
             for step_id, result in self.results.items()
-            if self.steps[step_id].step == "workflow"
-            and result.kind == records.STEP_FAILED
+            if self.steps[step_id].step_kind == "workflow"
+            and isinstance(result, StepFailed)
             and result.position > last_begun
             and not result.epoch  # the child wrote it
         }
@@ -510,15 +548,18 @@ class History:
             self._prepare_repeats(self.stopped_steps)
         else:
             for step_id in self.stopped_steps:
-                if (first := self.steps[step_id]).step == "task":  # its ID stays revoked
+                if (first := self.steps[step_id]).step_kind == "task":  # its ID stays revoked
                     self.keys.add_suffix(_key_name(first), f"~{self.reopen_count}")
-        self.events = [
-            event
-            for event in self.events
-            if event.place not in self.stopped_steps
-            and (event.place not in children or event.kind == records.STEP_STARTED)
-            and not (event.kind == records.STEP_CLOSED and event.after >= last_begun)
-        ]
+
+        def is_forgotten(event: StepRecord) -> bool:
+            return (
+                event.step_id in self.stopped_steps
+                or (event.step_id in children and not isinstance(event, StepStarted))
+                or (isinstance(event, StepClosed) and event.after >= last_begun)
+            )
+
+        forgotten = set(filter(is_forgotten, self.step_events))
+        self.events = [event for event in self.events if event not in forgotten]
         self._drop_forgotten_records()
         if not self.keys.are_kept:
             self._renew_unused_keys()
@@ -543,4 +584,4 @@ class History:
         self._begun_by_step_key = {
             key: one for key, one in self._begun_by_step_key.items() if one in kept
         }
-        self.versions = {one.name: one for one in self.events if one.kind == records.VERSION}
+        self.versions = {one.name: one for one in self.events if isinstance(one, Version)}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from . import records
+from . import names
 
 
 class StepKeys:
@@ -25,7 +25,7 @@ class StepKeys:
     def named(self, name: str) -> str:
         """Return the key that has this name."""
         epoch = self._epochs.get(name, self._default_epoch)
-        return records.idempotency_key(self._start_id, epoch, name + self._suffixes.get(name, ""))
+        return names.idempotency_key(self._start_id, epoch, name + self._suffixes.get(name, ""))
 
     def renew(self, name: str, epoch: str) -> None:
         """Replace one key."""
@@ -47,4 +47,4 @@ class StepKeys:
     def revocation_id(self, key: str) -> str:
         """Return the ID whose revocation stops the task with this key. An ID stays revoked."""
         count = self._revocation_counts[key]
-        return records.idempotency_key(key, str(count), "revocation") if count else key
+        return names.idempotency_key(key, str(count), "revocation") if count else key

@@ -49,14 +49,16 @@ def open_waits(history: History, now_ms: int) -> list[Wait]:
     if history.awaits_turn:
         return [Wait("turn")]
     waits: dict[tuple[str, str], Wait] = {}
-    due_times = {event.place: event.due_ms for event in history.events if event.due_ms > now_ms}
+    due_times = {
+        event.step_id: event.due_ms for event in history.step_events if event.due_ms > now_ms
+    }
     for step_id, first in history.steps.items():
         is_open = step_id not in history.results and step_id not in history.closed_steps
-        kind = _WAIT_KINDS.get(first.step)
+        kind = _WAIT_KINDS.get(first.step_kind)
         due_ms = due_times.get(step_id)
         if not (is_open and kind) or (kind == "timer" and not due_ms):
             continue
-        name = first.name.removeprefix("wait for ") if first.step != "condition" else ""
+        name = first.name.removeprefix("wait for ") if first.step_kind != "condition" else ""
         wait = waits.setdefault((kind, name), Wait(kind, name, count=0))
         wait.count += 1
         if due_ms:

@@ -1,4 +1,4 @@
-"""The queues of a workflow, and the messages in them.
+"""The records of a workflow run, with a type for each kind. `wire.py` has their stored form.
 
 Each run has a queue with its history, and each workflow has a queue of wake-ups, which its workers
 consume. A record from outside the run (its start, a signal, a task's result) is published once,
@@ -7,320 +7,471 @@ and the broker stores it in both queues. So the record is its own wake-up.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from hashlib import blake2b
-from itertools import compress
-from operator import attrgetter
-from typing import Final
-from uuid import UUID
+from typing import ClassVar, Final
 
-from leveret.amqp import Properties
-from leveret.amqp.fields import Value
+import msgspec
 
-QUEUE_PREFIX: Final = "workflow."
-NAME_BYTES_MAX: Final = 255
-"""The maximum length of a queue name. A history's name contains the workflow's name and the run's
-ID."""
-
-# These kinds of records are written from outside the run.
-START: Final = "start"
-SIGNAL: Final = "signal"
-"""The kind of record that delivers a signal to a run. With `reply_to`, the signal is an update."""
-CANCEL: Final = "cancel"
-FORCED_CANCEL: Final = "forced"
-"""The `name` in a cancel record that ends the run, whatever its code does."""
-TIMEOUT: Final = "timeout"
-"""The `step` in a forced cancel record that a worker writes when the run's time is up."""
-TERMINATE: Final = "terminate"
-"""The `reason` in a cancel record that also interrupts the running steps."""
-WATCH: Final = "watch"
-"""The kind of record by which a caller waits for the run's result, until `due_ms`."""
-QUERY: Final = "query"
-RETRY: Final = "retry"
-NEW_KEYS: Final = "new keys"
-"""The `reason` in a retry that also renews the keys of the steps that haven't succeeded."""
-SAME_CHILD: Final = "same child"
-"""The `reason` in the retry of a step whose child run the operator has continued, too."""
-KEPT_KEYS_VERSION: Final = "leveret: this retry needs a worker of version 2.0 or later"
-"""The name of the version record after which a retry keeps keys. A worker that would derive other
-keys doesn't know it, and so leaves the run to one that does."""
-REOPEN: Final = "reopen"
-"""The kind of record that continues a failed run, and keeps its completed steps and their keys.
-If the run's parent sends it, `request` is the ID of the parent's cancel, which it undoes."""
-ACCEPT_ARGUMENTS: Final = "accept-arguments"
-"""The kind of record after which a replay may give the steps so far other arguments."""
-CONTINUING_KINDS: Final = (RETRY, REOPEN)
-NOT_CALLED: Final = "not called"
-"""The `reason` in the result of a function that doesn't take the arguments that it was given."""
-ATTEMPT_FAILED: Final = "tried"
-"""The kind of record which reports that a task or a function has failed and will be retried."""
-
-# These kinds of records describe a step. The run's worker writes them, except for the results of
-# tasks and child workflows. A function step needs only one record, its result.
-STEP_STARTED: Final = "begun"
-CANCELLABLE: Final = "cancellable"
-"""The `reason` in the `STEP_STARTED` of a task or child, unless it is shielded or a clean-up."""
-STEP_SENT: Final = "sent"
-"""The kind of record written once the broker has stored the step's task, child workflow or
-timer."""
-ACKS_LATE: Final = "acks late"
-"""The `reason` in the `STEP_SENT` of a task whose message stays in its queue while it runs."""
-OTHER_TASK: Final = "task"
-"""The `reason` in the `STEP_SENT` of any other task. A stored record may have neither."""
-STEP_DONE: Final = "done"
-STEP_FAILED: Final = "failed"
-STEP_CLOSED: Final = "closed"
-"""The kind of record written when a signal or a cancellation ends a step. Only the timeline uses
-it."""
-
-# The run's worker also writes these kinds of records.
-VERSION: Final = "version"
-DIRECT_SEND: Final = "direct-send"
-"""The code has sent a message outside a step."""
-WARNING: Final = "warning"
-"""The kind of record which reports that a replay gave a step other arguments than before."""
-SET_ASIDE: Final = "set-aside"
-"""The kind of record which says why the run doesn't use the signal whose `signal_key` is `key`."""
-ANSWERED: Final = "answered"
-"""The `step` in a `SET_ASIDE` record if the sender of the update has got the reason."""
-DISCARDED: Final = "discarded"
-"""The `reason` in a `SET_ASIDE` record if the code must not see the signal at all."""
-INTERRUPTED: Final = "interrupted"
-"""The kind of record that counts an attempt without a result. `request` is the step's key."""
-RESTART: Final = "restart"
-PAUSED: Final = "paused"
-RESUMED: Final = "resumed"
-ENDED: Final = "ended"
-"""It has the `reason` and `due_ms` of the run's expiry. 0 means that there is none."""
-ID_FREED: Final = "id-freed"
-"""The kind of record after which a new start replaces a failed run. A node may write it, too."""
-EXPIRED: Final = "expired"
-"""The kind of record after which nobody can continue a run, because a node is deleting it."""
-RELEASED: Final = "released"
-"""The kind of record that a worker writes when it leaves a run, if the markers don't show the rest.
-
-From here on, only a worker that leaves a marker may have begun a function without recording it.
-Before, this may have happened at the positions below `after`."""
-WORKER_MARKER: Final = "mark"
-"""The kind of record that stands for a worker. Unless it is shared, that worker has died."""
-SHARED_MARKER: Final = "shared"
-"""The `name` in a marker that owners keep in an open run. It has their code's `versions`."""
-
-# These kinds of messages only wake a run, and aren't stored in its history.
-TIMER: Final = "timer"
-RECHECK: Final = "recheck"
-"""The kind of wake-up that checks whether the deployed code can now continue a paused run."""
-RESUME: Final = "resume"
-EXPIRE: Final = "expire"
-RENEW_EXPIRY: Final = "renew-expiry"
-"""The kind of wake-up that asks a worker to replace a lost expiry."""
-LEFTOVER: Final = "leftover"
-"""The kind of wake-up that waits for the run's deletion. Then a node deletes the run's progress,
-and closes the revocation `key`, if there is one."""
-
-# These are the states of a run.
-STATE_RUNNING: Final = "RUNNING"
-STATE_PAUSED: Final = "PAUSED"
-FAILURE: Final = "FAILURE"
-SUCCESS: Final = "SUCCESS"
-CANCELLED: Final = "CANCELLED"
-ENDED_STATES: Final = (FAILURE, SUCCESS, CANCELLED)
-LISTED_STATES: Final = (STATE_PAUSED, *ENDED_STATES)
-STUCK_PAUSE_NAME: Final = "Stuck"
-"""The name in a PAUSED record that a node writes, because nothing would wake the run."""
+from . import names, run_states
+from .names import is_history_queue as is_history_queue  # noqa: PLC0414
 
 RECORD_FORMAT: Final = 4
 """The `format` of the start records and the workers' records that this version writes."""
-
-_STRING_HEADERS: Final = (
-    *("run", "place", "name", "step", "epoch", "traceparent", "tenant"),
-    *("qualname", "arguments", "key", "child", "reason", "ordered_group", "versions", "types"),
-    *("values", "non_defaults", "borrowed_keys"),
-)
-_INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format")
-_HEADER_TYPES: Final = dict.fromkeys(_STRING_HEADERS, str) | dict.fromkeys(_INTEGER_HEADERS, int)
-_get_header_values: Final = attrgetter(*_HEADER_TYPES)
+KEPT_KEYS_VERSION: Final = "leveret: this retry needs a worker of version 2.0 or later"
+"""The name of the version record after which a retry keeps keys. A worker that would derive other
+keys doesn't know it, and so leaves the run to one that does."""
+TIMEOUT_ID: Final = "timeout"
+"""The ID of the cancel that a worker writes when the run's time is up."""
+STUCK_PAUSE_NAME: Final = "Stuck"
+"""The `error_name` of a pause that a node writes, because nothing would wake the run."""
 
 
-@dataclass(eq=False, slots=True)
-class Record:
-    """A message in a workflow run's history, or a message that wakes the run.
+class Record(msgspec.Struct, eq=False):
+    """A message in a run's history, or a message that wakes the run.
 
     Everything but the body can be read without the app's serializer.
     """
 
-    kind: str
+    kind: ClassVar[str] = ""
+    """The `type` of the message."""
+
     id: str = ""
     """The message ID, for detecting duplicates. Records written from outside the run have one."""
-    run: str = ""
-    """The name of the run's history queue. Only wake-ups set it."""
-    at_ms: int = 0
-    place: str = ""
-    name: str = ""
-    step: str = ""
-    """The kind of step: function, task, workflow, sleep, signal, condition, send or answer."""
-    qualname: str = ""
-    """The qualified name of a step's function."""
-    arguments: str = ""
-    """A digest of the outline of a step's arguments, or of what a direct send has sent."""
-    values: str = ""
-    """A digest of a step's whole arguments, if they are more than their outline."""
-    non_defaults: str = ""
-    """The same without the fields that have their defaults, if there are any."""
-    key: str = ""
-    """The name from which a step's idempotency key is derived, if that isn't the step's ID."""
-    borrowed_keys: str = ""
-    """The names of other keys that the step is the first to get in its arguments, one per line."""
-    child: str = ""
-    """The run ID of a child workflow, if that isn't the step's key."""
-    reason: str = ""
-    """`CANCEL` in the result of a function or task that a cancel has stopped, or `NOT_CALLED`.
-
-    `REOPEN` in the restart of a run that an operator has resumed or retried."""
-    format: int = 0
-    """The writer's `RECORD_FORMAT`."""
-    versions: str = ""
-    """The names with which the writer's code is known to call `flow.version`, one per line."""
-    epoch: str = ""
-    """The run's restart and retry counts when the record was written.
-
-    Records from an earlier epoch are ignored."""
-    traceparent: str = ""
-    """The OpenTelemetry span in which the run was started. Only start records set it."""
-    after: int = 0
-    """The position of the last record that the workflow had consumed when it began this step.
-
-    In the wake-up of a start, it is 1 if the run has begun, and the wake-up only holds its key."""
-    due_ms: int = 0
-    tries: int = 0
-    """The number of times that a worker looked for this wake-up's record in the history, in
-    vain."""
     reply_to: str | None = None
-    request: str | None = None
-    """The ID of the request, or the key of the step, that this record answers.
-
-    In a timer or an expiry, the ID of the start, because a later run may have the same name.
-    In a node's pause, the key of the lost task."""
     content_type: str | None = None
     body: bytes = b""
     types: str = ""
     """The type tags of the typed values in the body."""
-    ordered_group: str = ""
-    """The message group in a start record, if the workflow has `ordered_by`."""
-    tenant: str = ""
-    """The database schema in which the steps run. Only start records set it."""
+    correlation_id: str | None = None
+    """The ID that the sender expects in the reply, if that isn't `id`."""
+    at_ms: int = 0
+    epoch: str = ""
+    """The run's restart and retry counts when the record was written.
+
+    Records from an earlier epoch are ignored."""
+    format: int = 0
+    """The writer's `RECORD_FORMAT`."""
+    versions: str = ""
+    """The names with which the writer's code is known to call `flow.version`, one per line."""
+    run: str = ""
+    """In a wake-up, the name of the run's history queue."""
+    tries: int = 0
+    """In a wake-up, how often a worker has looked in vain for its record in the history."""
     position: int = 0
     """The record's position in the history. It isn't stored."""
 
+
+class UnknownRecord(Record):
+    """A message of any other kind. A history ignores it, but it still wakes its run."""
+
+    stored_kind: str = ""
+    headers: tuple[tuple[str, str | int], ...] = ()
+    """Its other headers, which it keeps if a worker postpones it."""
+
+
+# Records from outside the run
+
+
+class Start(Record):
+    """Starts a run. The body has the workflow's arguments."""
+
+    kind = "start"
+
+    deadline_ms: int = 0
+    """When the run times out, or 0."""
+    traceparent: str = ""
+    """The OpenTelemetry span in which the run was started."""
+    tenant: str = ""
+    """The database schema in which the steps run."""
+    ordered_group: str = ""
+    """The message group, if the workflow has `ordered_by`."""
+    has_begun: bool = False
+    """In a wake-up, whether the run has begun, so that the wake-up only holds its key."""
+
+
+class Signal(Record):
+    """Delivers a signal to a run. With `reply_to`, the signal is an update."""
+
+    kind = "signal"
+
+    name: str = ""
+
+    @property
+    def key(self) -> str:
+        """Identifies the signal within its history. Other clients may send one without an ID."""
+        if self.id:
+            return self.id
+        return f"{self.position}-{blake2b(self.body[:64], digest_size=4).hexdigest()}"
+
+
+class Cancel(Record):
+    """Raises `Cancelled` in the run's code."""
+
+    kind = "cancel"
+
+    is_forced: bool = False
+    """Whether it ends the run, whatever its code does."""
+    terminates: bool = False
+    """Whether it also interrupts the running steps."""
+    is_timeout: bool = False
+
     @classmethod
-    def from_message(cls, properties: Properties, body: bytes) -> Record:
-        """Parse a message into a record.
+    def for_child(cls, key: str, *, is_forced: bool, terminates: bool) -> Cancel:
+        """Return a parent's cancel for the child with this key. Each strength has its own ID."""
+        cancel = cls(is_forced=is_forced, terminates=terminates)
+        cancel.id = names.child_cancel_id(key, cancel.label + ("terminate" if terminates else ""))
+        return cancel
 
-        Any client can publish one, so invalid headers are skipped.
-        """
-        record = cls(
-            properties.type or "",
-            properties.message_id or "",
-            reply_to=properties.reply_to,
-            request=properties.correlation_id,
-            content_type=properties.content_type,
-            body=body,
-        )
-        for name, value in (properties.headers or {}).items():
-            if isinstance(value, _HEADER_TYPES.get(name, ())):
-                setattr(record, name, int(value) if isinstance(value, int) else value)
-        return record
-
-    def properties(self, now_ms: int, **extra_headers: Value) -> Properties:
-        """Return the properties of the record's message."""
-        values = _get_header_values(self)
-        # This leaves out the empty values, without a Python call for each.
-        headers = dict(compress(zip(_HEADER_TYPES, values, strict=True), values))
-        return Properties(
-            content_type=self.content_type,
-            headers={"at_ms": now_ms, **headers, **extra_headers},
-            delivery_mode=2,
-            correlation_id=self.request,
-            reply_to=self.reply_to,
-            message_id=self.id or None,
-            type=self.kind,
-        )
+    @property
+    def label(self) -> str:
+        """The word that sets a forced cancel apart, in timelines and in stored keys."""
+        return "forced" if self.is_forced else ""
 
 
-def wakeup_queue_name(workflow: str) -> str:
-    """Return the name of the queue whose messages wake the runs of a workflow."""
-    return QUEUE_PREFIX + workflow
+class Watch(Record):
+    """A caller waits for the run's result."""
+
+    kind = "watch"
+
+    due_ms: int = 0
+    """Until when it waits. 0 means forever."""
 
 
-def listing_exchange_name(workflow: str, state: str) -> str:
-    """Return the name of the exchange whose bindings list a workflow's runs in `state`.
+class Query(Record):
+    """Calls a query function of the run. Without a name, it asks for the run's state."""
 
-    The exchange carries no messages. Its bindings let a node list and count runs without reading
-    their histories.
+    kind = "query"
+
+    name: str = ""
+
+
+class Retry(Record):
+    """Repeats a step, and all that began after it."""
+
+    kind = "retry"
+
+    step_id: str = ""
+    renews_keys: bool = False
+    """Whether the steps that haven't succeeded get new keys, too."""
+    keeps_child: bool = False
+    """Whether the operator has also continued the step's child run."""
+
+
+class Reopen(Record):
+    """Continues a failed run, and keeps its completed steps and their keys."""
+
+    kind = "reopen"
+
+    cancel_id: str | None = None
+    """If the run's parent sends it, the ID of the parent's cancel, which it undoes."""
+
+
+class AcceptArguments(Record):
+    """From here on, a replay may give the steps so far other arguments."""
+
+    kind = "accept-arguments"
+
+
+# Records about steps
+
+
+class StepRecord(Record):
+    """A record about a step. A function step needs only one, its result.
+
+    The run's worker writes them, except for the results of tasks and child runs.
     """
-    return f"{QUEUE_PREFIX}{workflow}/{state.lower()}"
+
+    step_id: str = ""
+    name: str = ""
+    step_kind: str = ""
+    """One of function, task, workflow, sleep, signal, condition, send and answer."""
+    after: int = 0
+    """The position of the last record that the workflow had consumed when it began this step."""
+    due_ms: int = 0
+    """When the step's timer or its next attempt is due, or 0."""
+    request_id: str | None = None
+    """The key of the step, or the ID of the request, that the record answers.
+
+    A task or a child run knows only this. The history finds the `step_id` and the `name`."""
+
+    # Only a step's first record has the remaining fields.
+    qualname: str = ""
+    """The qualified name of the step's function."""
+    arguments: str = ""
+    """A digest of the outline of the step's arguments."""
+    values: str = ""
+    """A digest of the whole arguments, if they are more than their outline."""
+    non_defaults: str = ""
+    """The same without the fields that have their defaults, if there are any."""
+    key_name: str = ""
+    """The name from which the step's idempotency key is derived, if that isn't the step's ID."""
+    borrowed_keys: str = ""
+    """The names of other keys that the step is the first to get in its arguments, one per line."""
+    child: str = ""
+    """The run ID of a child workflow, if that isn't the step's key."""
 
 
-def child_cancel_id(key: str, name: str = "") -> str:
-    """Return the ID of the record by which a parent cancels the child that has this key."""
-    return f"{key}/{name or 'cancel'}"
+class StepStarted(StepRecord):
+    """The run has reached a step that has to wait for something."""
+
+    kind = "begun"
+
+    is_cancellable: bool = False
+    """Whether it is a task or a child run that is neither shielded nor part of a clean-up."""
 
 
-def cancel_record(*, is_forced: bool, terminates: bool) -> Record:
-    """Return a record that cancels a run. It has no ID yet."""
-    name = FORCED_CANCEL if is_forced else ""
-    return Record(CANCEL, name=name, reason=TERMINATE if terminates else "")
+class StepSent(StepRecord):
+    """The broker has stored the step's task, child run or timer."""
+
+    kind = "sent"
+
+    acks_late: bool | None = None
+    """Whether the task's message stays in its queue while it runs. None if unknown, or no task."""
 
 
-def signal_key(signal: Record) -> str:
-    """Identify a signal within its history. Other clients than ours may send one without an ID."""
-    return signal.id or f"{signal.position}-{blake2b(signal.body[:64], digest_size=4).hexdigest()}"
+class StepDone(StepRecord):
+    """The step has succeeded, or its timer has fired."""
+
+    kind = "done"
 
 
-def history_queue_name(workflow: str, run_id: str) -> str:
-    """Return the name of the queue that stores a run's history."""
-    return f"{QUEUE_PREFIX}{workflow}/{run_id}"
+class StepError(StepRecord):
+    """A record whose body is the error of a call."""
+
+    is_cancelled: bool = False
+    """Whether a cancel has stopped the function or the task."""
+    has_wrong_arguments: bool = False
+    """Whether the function wasn't called, because it doesn't take the given arguments."""
+
+    @property
+    def is_untried(self) -> bool:
+        """Whether the error doesn't count as an attempt."""
+        return self.is_cancelled or self.has_wrong_arguments
 
 
-def checked_history_queue_name(workflow: str, run_id: str) -> str:
-    """Validate a run ID that the user chose, and return the name of the run's history queue.
+class StepFailed(StepError):
+    """The step has failed for good."""
 
-    Raises:
-        ValueError: no queue can have this name.
+    kind = "failed"
+
+
+class AttemptFailed(StepError):
+    """A task or a function has failed, and will be retried."""
+
+    kind = "tried"
+
+
+class StepClosed(StepRecord):
+    """A signal or a cancel has ended the step. `after` is the position of that record."""
+
+    kind = "closed"
+
+    is_cancelled: bool = False
+
+
+# Other records of the run's worker
+
+
+class Version(Record):
+    """The run uses the new code of a `flow.version` call, from the position `after` on."""
+
+    kind = "version"
+
+    name: str = ""
+    after: int = 0
+    is_retired: bool = False
+    """Whether it may be ignored once the code no longer calls `flow.version`."""
+
+
+class DirectSend(Record):
+    """The code has sent a message outside a step."""
+
+    kind = "direct-send"
+
+    key: str = ""
+    arguments: str = ""
+    """A digest of what was sent."""
+
+
+class StepWarning(Record):
+    """A report that doesn't stop the run, such as that a replay gave a step other arguments."""
+
+    kind = "warning"
+
+    subject: str = ""
+    """The ID of the step, or the key of the direct send."""
+
+
+class SetAside(Record):
+    """Says why the run doesn't use a signal."""
+
+    kind = "set-aside"
+
+    signal_key: str = ""
+    signal_name: str = ""
+    is_answered: bool = False
+    """Whether the sender of the update has got the reason."""
+    is_discarded: bool = False
+    """Whether the code must not see the signal at all."""
+
+
+class Interrupted(Record):
+    """Counts an attempt that has no result."""
+
+    kind = "interrupted"
+
+    step_key: str | None = None
+
+
+class Restart(Record):
+    """The run begins again, with the arguments in the body."""
+
+    kind = "restart"
+
+    restart_count: int = 0
+    lifts_timeout: bool = False
+    """Whether the run has no time-out any more, because an operator has resumed or retried it."""
+
+
+class Paused(Record):
+    """The run can't continue. The body says why."""
+
+    kind = "paused"
+
+    error_name: str = ""
+    lost_task: str | None = None
+    """The key of the task whose loss made a node pause the run."""
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a node has paused the run, because nothing would wake it."""
+        return self.error_name == STUCK_PAUSE_NAME
+
+
+class Resumed(Record):
+    """The run is no longer paused."""
+
+    kind = "resumed"
+
+
+class Ended(Record):
+    """The run has ended. The body has its result."""
+
+    kind = "ended"
+
+    status: str = ""
+    """The status of the result: SUCCESS or FAILURE."""
+    is_cancelled: bool = False
+    reopen_count: int = 0
+    expiry_rule: str = ""
+    expiry_ms: int = 0
+    """The `rule` and the `due_ms` of the run's expiry. 0 means that there is none."""
+
+    @property
+    def state(self) -> str:
+        """The state of the run."""
+        return run_states.CANCELLED if self.is_cancelled else self.status
+
+
+class EndNotice(Record):
+    """A record that applies only to one run, and only until somebody continues that run."""
+
+    start_id: str | None = None
+    reopen_count: int = 0
+
+
+class IdFreed(EndNotice):
+    """From here on, a new start replaces the failed run. A node may write this, too."""
+
+    kind = "id-freed"
+
+
+class Expired(EndNotice):
+    """Nobody can continue the run any more, because a node is deleting it."""
+
+    kind = "expired"
+
+
+class Released(Record):
+    """A worker has left the run, and the markers don't show the rest.
+
+    From here on, only a worker that leaves a marker may have begun a function without recording it.
     """
-    name = history_queue_name(workflow, run_id)
-    room = NAME_BYTES_MAX - len(name.encode()) + len(run_id.encode())
-    if not 0 < len(run_id.encode()) <= room or not run_id.isprintable():
-        raise ValueError(
-            f"{run_id[:NAME_BYTES_MAX]!r} is not a valid run ID for the workflow {workflow}. An ID "
-            f"must be 1 to {room} bytes long, and contain only printable characters"
-        )
-    return name
+
+    kind = "released"
+
+    begun_below: int = 0
+    """Before, this may have happened at the positions below this one."""
 
 
-def is_history_queue(queue: str) -> bool:
-    """Return whether a queue holds the history of a run."""
-    return queue.startswith(QUEUE_PREFIX) and "/" in queue
+class WorkerMarker(Record):
+    """Stands for a worker. Unless it is shared, that worker has died."""
+
+    kind = "mark"
+
+    is_shared: bool = False
+    """Whether owners keep it in an open run. It has their code's `versions`."""
+    has_first_worker_died: bool = False
 
 
-def split_history_queue_name(queue_name: str) -> tuple[str, str]:
-    """Split the name of a history queue into the workflow's name and the run's ID."""
-    workflow, _, id_ = queue_name.removeprefix(QUEUE_PREFIX).partition("/")
-    return workflow, id_
+# Wake-ups without a record in the history
 
 
-def describe_missing_run(queue_name: str) -> str:
-    """Return the text of the error for a run that doesn't exist."""
-    workflow, id_ = split_history_queue_name(queue_name)
-    return f"workflow {workflow} has no run {id_}, or this run has expired"
+class Wakeup(Record):
+    """A message that only wakes a run, and isn't stored in its history."""
+
+    due_ms: int = 0
+    start_id: str | None = None
+    """The ID of the run's start, because a later run may have the same name."""
 
 
-def progress_key(start_id: str) -> str:
-    """Return the key of a run's reports. A later run with the same ID has another."""
-    return idempotency_key(start_id, "", "progress")
+class Timer(Wakeup):
+    """Wakes a run when a step, or the run's time-out, is due."""
+
+    kind = "timer"
+
+    step_id: str = ""
 
 
-def idempotency_key(start_record_id: str, epoch: str, step_id: str) -> str:
-    """Return the idempotency key of a step, as a UUID derived from the arguments."""
-    digest = blake2b(f"{start_record_id} {epoch} {step_id}".encode(), digest_size=16).digest()
-    return str(UUID(bytes=digest, version=4))
+class Recheck(Wakeup):
+    """Checks whether the deployed code can now continue a paused run."""
+
+    kind = "recheck"
+
+    earlier_checks: int = 0
+
+
+class Resume(Wakeup):
+    """An operator asks a worker to try a paused run again."""
+
+    kind = "resume"
+
+
+class Expiry(Wakeup):
+    """Deletes a run that has ended, unless somebody has continued it since."""
+
+    kind = "expire"
+
+    reopen_count: int = 0
+    rule: str = ""
+    """When it deletes the run. `retention.py` has the rules."""
+
+
+class RenewExpiry(Wakeup):
+    """Asks a worker to replace a lost expiry."""
+
+    kind = "renew-expiry"
+
+
+class Leftover(Wakeup):
+    """Waits for the run's deletion. Then a node deletes the run's progress."""
+
+    kind = "leftover"
+
+    revoked_key: str = ""
+    """The key of a task whose revocation the node then closes, too."""
+
+
+Input = Signal | Cancel
+ReplayedRecord = StepRecord | Signal | Cancel | Version
+"""The records that a replay feeds to the workflow's code."""

@@ -7,18 +7,29 @@ from typing import Any, Final
 
 import msgspec
 
-from . import records
+from . import run_states
 from .history import History
-from .records import Record
+from .records import (
+    AttemptFailed,
+    Cancel,
+    Paused,
+    Record,
+    Signal,
+    StepClosed,
+    StepDone,
+    StepFailed,
+    StepRecord,
+    Version,
+)
 
 PREVIEW_LENGTH_MAX: Final = 1_000
 TRACEBACK_LENGTH_MAX: Final = 8_000
 _KINDS_WITH_IDEMPOTENCY_KEY: Final = frozenset({"function", "task", "workflow"})
-_STATE_BY_KIND: Final = {
-    records.STEP_DONE: "done",
-    records.STEP_FAILED: "failed",
-    records.ATTEMPT_FAILED: "retrying",
-    records.STEP_CLOSED: "done",
+_STATE_BY_TYPE: Final[dict[type[StepRecord], str]] = {
+    StepDone: "done",
+    StepFailed: "failed",
+    AttemptFailed: "retrying",
+    StepClosed: "done",
 }
 _STATE_BY_ERROR: Final = {
     "Cancelled": "cancelled",
@@ -76,26 +87,30 @@ def timeline(history: History) -> list[Event]:
     steps: dict[str, Event] = {}
     times = {record.position: record.at_ms for record in history.events} | {0: start_record.at_ms}
     for record in history.events:
-        if record.kind == records.SIGNAL:
-            events.append(_signal_event(record, history))
-        elif record.kind == records.CANCEL and record.step == records.TIMEOUT:
-            events.append(Event(kind="timeout", at_ms=record.at_ms))
-        elif record.kind == records.VERSION and record.name.startswith("leveret:"):
-            continue  # Leveret's own version marks mean nothing to users.
-        elif not record.place:
-            events.append(Event(kind=record.kind, name=record.name, at_ms=record.at_ms))
-        elif record.place not in steps:
-            steps[record.place] = _step_event(record, history)
-            events.append(steps[record.place])
-            if record.step == "function" and record.epoch.endswith(".0"):  # not after a retry
-                events[-1].ready_ms = times.get(record.after)
-        if record.kind in _STATE_BY_KIND and steps[record.place].state != "done":
-            _update_step_event(steps[record.place], record)
+        match record:
+            case StepRecord():
+                if record.step_id not in steps:
+                    steps[record.step_id] = _step_event(record, history)
+                    events.append(steps[record.step_id])
+                    is_before_retry = record.epoch.endswith(".0")
+                    if record.step_kind == "function" and is_before_retry:
+                        events[-1].ready_ms = times.get(record.after)
+                if type(record) in _STATE_BY_TYPE and steps[record.step_id].state != "done":
+                    _update_step_event(steps[record.step_id], record)
+            case Signal():
+                events.append(_signal_event(record, history))
+            case Cancel(is_timeout=True):
+                events.append(Event(kind="timeout", at_ms=record.at_ms))
+            case Cancel():
+                events.append(Event(kind="cancel", name=record.label, at_ms=record.at_ms))
+            # Leveret's own version marks mean nothing to users.
+            case Version() if not record.name.startswith("leveret:"):
+                events.append(Event(kind="version", name=record.name, at_ms=record.at_ms))
     if history.end_record is not None:
-        state = "done" if history.end_record.name == records.SUCCESS else "failed"
+        state = "done" if history.end_record.status == run_states.SUCCESS else "failed"
         events.append(Event(kind="end", state=state, at_ms=history.end_record.at_ms))
         _add_result(events[-1], history.end_record)
-        if history.state == records.CANCELLED:
+        if history.state == run_states.CANCELLED:
             events[-1].state = "cancelled"
             events[-1].error = ""
             events[-1].stack = ""
@@ -112,49 +127,49 @@ def timeline(history: History) -> list[Event]:
 
 def failure_reason(record: Record) -> str:
     """Return the reason why a run is paused, or the error that ended the run."""
-    if record.kind == records.PAUSED:
+    if isinstance(record, Paused):
         return record.body.decode(errors="replace")[:TRACEBACK_LENGTH_MAX]
     event = Event(kind="end", state="failed", at_ms=record.at_ms)
     _add_result(event, record)
     return event.error
 
 
-def _signal_event(signal: Record, history: History) -> Event:
+def _signal_event(signal: Signal, history: History) -> Event:
     event = Event(kind="received", name=signal.name, at_ms=signal.at_ms)
     event.value = _body_preview(signal)
-    event.signal_id = records.signal_key(signal)
+    event.signal_id = signal.key
     if (report := history.set_aside.get(event.signal_id)) is not None:
         event.state = "set aside"
         event.error = report.body.decode(errors="replace")[:PREVIEW_LENGTH_MAX]
     return event
 
 
-def _step_event(first_record: Record, history: History) -> Event:
-    has_key = first_record.step in _KINDS_WITH_IDEMPOTENCY_KEY
-    key = history.step_key(first_record.place) if has_key else ""
+def _step_event(first_record: StepRecord, history: History) -> Event:
+    has_key = first_record.step_kind in _KINDS_WITH_IDEMPOTENCY_KEY
+    key = history.step_key(first_record.step_id) if has_key else ""
     return Event(
-        kind=first_record.step,
+        kind=first_record.step_kind,
         name=first_record.name,
-        step=first_record.place,
+        step=first_record.step_id,
         state="waiting",
         at_ms=first_record.at_ms,
         due_ms=first_record.due_ms or None,
         key=key,
-        child=(first_record.child or key) if first_record.step == "workflow" else "",
+        child=(first_record.child or key) if first_record.step_kind == "workflow" else "",
     )
 
 
-def _update_step_event(event: Event, record: Record) -> None:
-    event.state = _STATE_BY_KIND[record.kind]
-    if record.kind == records.STEP_CLOSED and record.step == records.CANCEL:
+def _update_step_event(event: Event, record: StepRecord) -> None:
+    event.state = _STATE_BY_TYPE[type(record)]
+    if isinstance(record, StepClosed) and record.is_cancelled:
         event.state = "cancelled"
-    elif record.kind == records.STEP_DONE and event.kind in {"signal", "condition"}:
+    elif isinstance(record, StepDone) and event.kind in {"signal", "condition"}:
         event.state = "timed out"
     event.ended_ms = None if event.is_open else record.at_ms
     event.error = event.stack = ""
     if record.body:
         _add_result(event, record)
-    if record.kind == records.ATTEMPT_FAILED:
+    if isinstance(record, AttemptFailed):
         event.due_ms = record.due_ms or event.due_ms
     elif event.state == "failed":
         event.state = _STATE_BY_ERROR.get(event.error.partition(":")[0], "failed")

@@ -18,7 +18,7 @@ from typing import Any, Final, NoReturn, cast
 import trio
 from msgspec import Struct
 
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 from leveret.tasks import signals, states
 from leveret.tasks.endpoint.shared_loop import is_cancellation
 from leveret.tasks.exceptions import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 from leveret.tasks.protocol.error_state import STATE_KEY, error_from_state, error_state
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.stored_errors import exception_to_dict

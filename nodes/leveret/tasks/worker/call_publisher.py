@@ -13,7 +13,7 @@ from leveret.client import (
     PublishRefused,
 )
 from leveret.common.backoff import Backoff
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.calls.message_builder import sent_events
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage, is_call

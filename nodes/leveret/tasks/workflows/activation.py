@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 import trio
 from outcome import Error, Outcome, Value
@@ -25,8 +25,27 @@ from outcome import Error, Outcome, Value
 from leveret.amqp import spec
 from leveret.client import ClientError, outcomes
 from leveret.common.backoff import doubled
-from leveret.task_protocol.histories import records, retention
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import names, records, retention, run_states
+from leveret.task_protocol.histories.records import (
+    Cancel,
+    Ended,
+    Expiry,
+    IdFreed,
+    Paused,
+    Query,
+    Recheck,
+    Record,
+    Released,
+    RenewExpiry,
+    Resume,
+    Resumed,
+    Signal,
+    Start,
+    StepDone,
+    StepFailed,
+    Timer,
+    Watch,
+)
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
@@ -86,9 +105,9 @@ SHORT_RUN_MS: Final = 1_000
 SMALL_RESULT_BYTES_MAX: Final = 4096
 """The maximum size of a result that shares an append with another record, or is also sent as a
 direct reply. A larger one gains little, and the broker may refuse it."""
-_PROGRESS_RECORD_KINDS: Final = frozenset(
-    {records.STEP_DONE, records.STEP_FAILED, records.SIGNAL, records.CANCEL}
-)
+_PROGRESS_RECORDS: Final = frozenset({StepDone, StepFailed, Signal, Cancel})
+
+R = TypeVar("R", bound=Record)
 
 
 @dataclass(frozen=True)
@@ -151,7 +170,7 @@ class WorkflowActivation:
         """False while the run's end is being reported. If reporting fails, the run must not be
         released, so that the next worker reports the end again."""
         self._is_waiting_for_only_step = False
-        self._end_with_step: Record | None = None
+        self._end_with_step: Ended | None = None
         """The record of the run's end, if it shares an append with the last step."""
         self._retries: deque[outcomes.Attempt] = deque()
         """The failed attempts that the broker hasn't counted yet."""
@@ -197,7 +216,7 @@ class WorkflowActivation:
             return None
         last_record = history.events[-1] if history.events else history.latest_start
         idle_ms = now_ms - last_record.at_ms
-        timers_ms = (one.due_ms - now_ms for one in history.events if one.due_ms > now_ms)
+        timers_ms = (one.due_ms - now_ms for one in history.step_events if one.due_ms > now_ms)
         return max(min(idle_ms // 2, KEY_CHECK_DELAY_MAX_MS, *timers_ms), KEY_CHECK_DELAY_MIN_MS)
 
     async def ack_wakeup(self, wakeup: DeliveredRecord) -> None:
@@ -251,7 +270,7 @@ class WorkflowActivation:
         if reader.has_unrecorded_work:
             begun = self._replay.scheduler.record_number
         if begun != self._history.released_position:
-            released = Record(records.RELEASED, after=int(begun) + 1)
+            released = Released(begun_below=int(begun) + 1)
             await self._writer.write(released, *reader.markers.for_release())
 
     async def _continue_run(self) -> list[DeliveredRecord]:
@@ -268,8 +287,8 @@ class WorkflowActivation:
             return list(self._wakeups)  # the start's own wake-up follows, and finds their records
         if await self._time_out_if_due():
             return []  # the next activation reads the record
-        if history.start.due_ms and self._has_first_wakeup():
-            await self._writer.wake_at(Record(records.TIMER), history.start.due_ms)
+        if history.start.deadline_ms and self._has_first_wakeup():
+            await self._writer.wake_at(Timer(), history.start.deadline_ms)
         if self._is_crashing_workers():
             self._pause_error = WorkerLostError(
                 f"{WORKER_CRASHES_MAX} workers in a row died while they were executing this run"
@@ -282,11 +301,13 @@ class WorkflowActivation:
             await self._answer_queries()
             return handled
         # The other branches go on, but they must not hide a lost task.
-        stays_paused = history.awaits_lost_task and not self._wakeups_of_kind(records.RESUME)
+        stays_paused = history.awaits_lost_task and not self._wakeups_of_kind(Resume)
         may_resume = self._pause_error is None and not stays_paused
         if history.may_be_listed and (may_resume or history.forced_cancel):
-            await self._remove_from_lists(records.STATE_PAUSED, records.FAILURE, records.CANCELLED)
-            await self._writer.write(Record(records.RESUMED))
+            await self._remove_from_lists(
+                run_states.PAUSED, run_states.FAILURE, run_states.CANCELLED
+            )
+            await self._writer.write(Resumed())
             await self._tell_followers()
         if self._pause_error is None:
             handled_wakeups = await self._execute_steps()
@@ -303,7 +324,7 @@ class WorkflowActivation:
         The caller can't look for that run, because an outbox must work without the broker.
         """
         history = self._history
-        name, stored_id = records.split_history_queue_name(self._history_queue)
+        name, stored_id = names.split_history_queue_name(self._history_queue)
         run_id = unscoped_id(history.tenant, stored_id)
         if run_id == stored_id or history.steps or history.restart_count:
             return False
@@ -311,7 +332,7 @@ class WorkflowActivation:
         if (holder := await self._writer.run_operation(address.find_holder)) is None:
             return False
         for request in history.pending_requests.values():
-            watch = Record(records.WATCH, request.id, reply_to=request.reply_to)
+            watch = Watch(request.id, reply_to=request.reply_to)
             await self._writer.send(messages.history_and_wakeup_message(watch, holder))
         await self._lock.delete_run()
         return True
@@ -320,33 +341,35 @@ class WorkflowActivation:
         """Return whether a node has paused the run, and callers have only looked at it since."""
         pause = self._history.pause_record
         events = self._history.events
-        if pause is None or pause.name != records.STUCK_PAUSE_NAME:
+        if pause is None or not pause.is_stuck:
             return False
         is_unchanged = bool(self._history.steps) and events[-1].position <= pause.position
         # A start comes again while the run keeps its `ordered_by` key.
-        looks = {records.QUERY, records.WATCH, records.START}
-        return is_unchanged and all(wakeup.record.kind in looks for wakeup in self._wakeups)
+        looks = Query | Watch | Start
+        return is_unchanged and all(isinstance(one, looks) for one, _ in self._wakeups)
 
     def _has_first_wakeup(self) -> bool:
         """Return whether this worker has the wake-up that the start of the run came with."""
         start = self._history.start
-        return any(start and one.id == start.id and not one.after for one, _ in self._wakeups)
+        return any(
+            start and one.id == start.id and not one.has_begun
+            for one in self._wakeups_of_kind(Start)
+        )
 
     def _is_woken_early(self) -> bool:
         """Return whether only callers or the watchdog have woken the run."""
-        early_kinds = {records.SIGNAL, records.WATCH, records.QUERY, records.TIMER}
-        return all(wakeup.record.kind in early_kinds for wakeup in self._wakeups)
+        return all(isinstance(one, Signal | Watch | Query | Timer) for one, _ in self._wakeups)
 
     @property
     def _timeout_in_s(self) -> float:
         """The time until the run's time-out. It doesn't apply once an operator has stepped in."""
         history = self._history
         assert history.start is not None
-        if not history.start.due_ms or not history.has_timeout:
+        if not history.start.deadline_ms or not history.has_timeout:
             return math.inf
-        if history.has_record(records.TIMEOUT):
+        if history.has_record(records.TIMEOUT_ID):
             return math.inf
-        return (history.start.due_ms - messages.now_ms()) / 1000
+        return (history.start.deadline_ms - messages.now_ms()) / 1000
 
     async def _time_out_if_due(self) -> bool:
         """Cancel the run if its time is up. Return whether that record is still to be read."""
@@ -354,8 +377,7 @@ class WorkflowActivation:
             return False
         if not self._is_timeout_sent:
             self._is_timeout_sent = True
-            cancel = Record(records.CANCEL, records.TIMEOUT, name=records.FORCED_CANCEL)
-            cancel.step = records.TIMEOUT
+            cancel = Cancel(records.TIMEOUT_ID, is_forced=True, is_timeout=True)
             await self._writer.send(messages.history_message(cancel, self._history_queue))
         return True
 
@@ -375,9 +397,9 @@ class WorkflowActivation:
     def _is_crashing_workers(self) -> bool:
         """Return whether the run seems to crash its workers, and no retry is due yet."""
         pauses = self._history.recent_pauses
-        if not pauses or pauses[-1].name != WorkerLostError.__name__:
+        if not pauses or pauses[-1].error_name != WorkerLostError.__name__:
             return self.reader.recent_crash_count >= WORKER_CRASHES_MAX
-        is_tried = self._wakeups_of_kind(records.RESUME) or self._wakeups_of_kind(records.RECHECK)
+        is_tried = any(isinstance(one, Resume | Recheck) for one, _ in self._wakeups)
         return self.reader.recent_crash_count > 0 or (
             self._history.pause_record is not None and not is_tried
         )
@@ -386,15 +408,15 @@ class WorkflowActivation:
         """Feed the new history records to the workflow's code. Any error pauses the run."""
         try:
             if not self._replay.scheduler.has_started:
-                _, run_id = records.split_history_queue_name(self._history_queue)
+                _, run_id = names.split_history_queue_name(self._history_queue)
                 self._workflow.begin(self._replay, run_id)
             while not self._replay.catch_up(RECORDS_PER_CHECKPOINT):
                 await trio.lowlevel.checkpoint()
         except (Exception, SystemExit) as error:  # noqa: BLE001 - shown as the reason
             self._pause_error = error
 
-    def _wakeups_of_kind(self, kind: str) -> list[Record]:
-        return [wakeup.record for wakeup in self._wakeups if wakeup.record.kind == kind]
+    def _wakeups_of_kind(self, record_type: type[R]) -> list[R]:
+        return [record for record, _ in self._wakeups if isinstance(record, record_type)]
 
     # Executing the steps of an active run
 
@@ -499,12 +521,13 @@ class WorkflowActivation:
                 last_active_s = trio.current_time()
         return []
 
-    async def _write_result(self, result: Record) -> None:
+    async def _write_result(self, result: StepDone) -> None:
         """Write a function's result. If the run ends with it, write the end in the same append."""
         if not self._may_apply_early(result):
             await self._writer.write(result)
             return
-        self.reader.expect(self._writer.stamp(result))
+        self._writer.stamp(result)
+        self.reader.expect(result)
         await self._replay_new_records()
         end = self._end_with_step = self._plain_end()
         self._is_end_reported = end is None
@@ -515,7 +538,7 @@ class WorkflowActivation:
             self.reader.error = error
             raise
 
-    def _may_apply_early(self, result: Record) -> bool:
+    def _may_apply_early(self, result: StepDone) -> bool:
         """Return whether the code should get a result before it is stored, to see if the run ends.
 
         If another record is stored first, this costs a replay. So runs with signals don't try it.
@@ -530,7 +553,7 @@ class WorkflowActivation:
             and not (reader.has_signals or self._history.forced_cancel or self.replays_every_step)
         )
 
-    def _plain_end(self) -> Record | None:
+    def _plain_end(self) -> Ended | None:
         """Return the record of a successful end that needs no other record and misses no signal."""
         replay = self._replay
         result = self._replay.scheduler.result
@@ -565,7 +588,7 @@ class WorkflowActivation:
         """Publish reports. A run doesn't depend on them, so a failure is only logged."""
         if self._history.start is None:
             return
-        key = records.progress_key(self._history.start.id)
+        key = names.progress_key(self._history.start.id)
         try:
             reports = [
                 report
@@ -590,11 +613,12 @@ class WorkflowActivation:
             log.warning(
                 "the workflow run %s has ignored the signal %s. Reason: %s",
                 self._history_queue,
-                report.name,
+                report.signal_name,
                 "(...)" if self._workflow.app.conf.task_hide_arguments else report.body.decode(),
             )
-            if report.step == records.ANSWERED and report.key in self._history.pending_requests:
-                await self._writer.reply(self._history.pending_requests.pop(report.key), error)
+            requests = self._history.pending_requests
+            if report.is_answered and report.signal_key in requests:
+                await self._writer.reply(requests.pop(report.signal_key), error)
         await self._writer.write(*(report for report, _ in refusals))
 
     async def _store_replay_records(self) -> None:
@@ -608,7 +632,7 @@ class WorkflowActivation:
             await self._store_refusals()
         while replay.warnings:
             warning = replay.warnings.pop(0)
-            if warning.place not in self._history.warnings:
+            if warning.subject not in self._history.warnings:
                 text = warning.body.decode()
                 log.warning("in the workflow run %s, %s", self._history_queue, text)
                 await self._writer.write(warning)
@@ -619,7 +643,7 @@ class WorkflowActivation:
         has_progressed = False
         while not reader.must_release_run and (reader.unread_messages or reader.is_behind):
             if reader.unread_messages:
-                has_progressed |= reader.read_next().kind in _PROGRESS_RECORD_KINDS
+                has_progressed |= type(reader.read_next()) in _PROGRESS_RECORDS
             else:
                 with trio.move_on_after(OWN_RECORD_TIMEOUT_S) as silence:
                     await reader.wait()
@@ -648,7 +672,7 @@ class WorkflowActivation:
             or self._parent_linger_remaining_s(steps) <= 0
             or (
                 not self._workflow.is_ordered_until_end  # the next run of its key is waiting
-                and any(wakeup.ordered_group for wakeup, _ in self._wakeups)
+                and any(wakeup.holds_ordered_key for wakeup in self._wakeups)
             )
         )
         if needs_release:
@@ -670,7 +694,7 @@ class WorkflowActivation:
         if not is_large and self._worker.has_waiting_runs():
             return False
         # Nodes check released runs best for lost work, so frequent queries must not hold a run.
-        is_polled = self._was_queried or any(one.kind == records.QUERY for one, _ in self._wakeups)
+        is_polled = self._was_queried or any(isinstance(one, Query) for one, _ in self._wakeups)
         steps = () if is_polled and not is_large else self._replay.scheduler.open_steps.values()
         return (
             has_timer
@@ -678,7 +702,7 @@ class WorkflowActivation:
             or any(step.kind in {"task", "workflow"} for step in steps)
             # Another worker may have answered a query. If not, its wake-up comes again.
             or any(
-                one.id and one.kind != records.QUERY and not self._history.has_record(one.id)
+                one.id and not isinstance(one, Query) and not self._history.has_record(one.id)
                 for one, _ in self._wakeups
             )
         )
@@ -697,14 +721,14 @@ class WorkflowActivation:
             one
             for one in self._wakeups
             if one is not kept
-            and not one.record.ordered_group  # its acknowledgement lets the next run start
-            and (one.record.kind == records.TIMER or self._history.has_record(one.record.id))
+            and not one.holds_ordered_key  # its acknowledgement lets the next run start
+            and (isinstance(one.record, Timer) or self._history.has_record(one.record.id))
         ]
         if kept is None:
             limit = LARGE_RUN_WAKEUPS_MAX if self._has_large_history else REDELIVERED_WAKEUPS_MAX
             if len(spare) <= limit:
                 return
-            await self._writer.wake_at(Record(records.TIMER), messages.now_ms())
+            await self._writer.wake_at(Timer(), messages.now_ms())
             del spare[0]  # `run` needs a wake-up to see that the run is idle
         for wakeup in spare:
             if kept is None or not kept.message.is_stale:
@@ -715,22 +739,23 @@ class WorkflowActivation:
         while self.reader.queries:
             query = self.reader.queries.pop(0)
             self._was_queried = True
+            assert isinstance(query.record, Query)
             await self._answer_query(query.record)
             await query.ack()
 
-    async def _answer_query(self, query: Record) -> None:
+    async def _answer_query(self, query: Query) -> None:
         handlers = self._replay.query_handlers
         end = self._history.end_record
         if not query.name:
             is_paused = self._pause_error is not None or self._is_still_stuck()
             is_paused |= self._history.awaits_lost_task
-            state = records.STATE_PAUSED if is_paused else records.STATE_RUNNING
-            await self._writer.reply(query, state if end is None else end.name)
+            state = run_states.PAUSED if is_paused else run_states.RUNNING
+            await self._writer.reply(query, state if end is None else end.status)
         elif self._pause_error is not None:
             await self._writer.refuse(query, f"can't be replayed: {self._pause_error}")
         elif query.name not in handlers:
-            names = ", ".join(sorted(handlers)) or "none"
-            await self._writer.refuse(query, f"has no query {query.name!r} (it has: {names})")
+            known = ", ".join(sorted(handlers)) or "none"
+            await self._writer.refuse(query, f"has no query {query.name!r} (it has: {known})")
         else:
             try:
                 handler = handlers[query.name]
@@ -745,13 +770,13 @@ class WorkflowActivation:
     async def _remove_from_lists(self, *old_states: str) -> None:
         """Remove the bindings through which the run is listed in these states."""
         for state in old_states:
-            exchange = records.listing_exchange_name(self._workflow.name, state)
+            exchange = names.listing_exchange_name(self._workflow.name, state)
             unbind = spec.QueueUnbind(queue=self._history_queue, exchange=exchange)
             await self._lock.start_request(unbind, spec.QueueUnbindOk)()
 
     def _start_listing(self, state: str) -> Callable[[], Awaitable[object]]:
         """Bind the run to the list of `state`. Return a function that waits for the broker."""
-        exchange = records.listing_exchange_name(self._workflow.name, state)
+        exchange = names.listing_exchange_name(self._workflow.name, state)
         bind = spec.QueueBind(queue=self._history_queue, exchange=exchange)
         return self._lock.start_request(bind, spec.QueueBindOk)
 
@@ -762,20 +787,20 @@ class WorkflowActivation:
         self._pause_error = error
         # Record a pause only if its error type is new. Workers with different code give different
         # reasons, which would fill the history.
-        is_new = pause is None or pause.name != type(error).__name__
-        rechecks = self._wakeups_of_kind(records.RECHECK)
+        is_new = pause is None or pause.error_name != type(error).__name__
+        rechecks = self._wakeups_of_kind(Recheck)
         if is_new or rechecks:
-            count = 1 + max((recheck.after for recheck in rechecks), default=-1)
+            count = 1 + max((recheck.earlier_checks for recheck in rechecks), default=-1)
             due_ms = messages.now_ms() + int(1000 * self._recheck_delay_s(error, count))
-            await self._writer.wake_at(Record(records.RECHECK, after=count), due_ms)
-        if is_new or self._wakeups_of_kind(records.RESUME):
+            await self._writer.wake_at(Recheck(earlier_checks=count), due_ms)
+        if is_new or self._wakeups_of_kind(Resume):
             reason = pause_reason(error)
             log.error("the workflow run %s is paused. Reason: %s", self._history_queue, reason)
             body = reason.encode(errors="replace")
-            await self._writer.write(Record(records.PAUSED, name=type(error).__name__, body=body))
+            await self._writer.write(Paused(error_name=type(error).__name__, body=body))
         if self._history.retry_count or self._history.reopen_count:  # it may be listed as ended
-            await self._remove_from_lists(records.FAILURE, records.CANCELLED)
-        wait_until_listed = self._start_listing(records.STATE_PAUSED)
+            await self._remove_from_lists(run_states.FAILURE, run_states.CANCELLED)
+        wait_until_listed = self._start_listing(run_states.PAUSED)
         await wait_until_listed()
         if is_new:
             await self._tell_followers()
@@ -796,13 +821,13 @@ class WorkflowActivation:
 
         If the run is cancelled before it starts, delete its history.
         """
-        for watch in self._wakeups_of_kind(records.WATCH):
+        for watch in self._wakeups_of_kind(Watch):
             await self._writer.reply(watch, UnknownRun.without_history(self._history_queue))
         if self._history.is_start_missing:
             lost = "the start of the history was deleted, for example by a purge or by a policy"
             return await self._pause(Mismatch(lost))
         handled_wakeups = list(self._wakeups)
-        if self._wakeups_of_kind(records.CANCEL) and not self._wakeups_of_kind(records.START):
+        if self._wakeups_of_kind(Cancel) and not self._wakeups_of_kind(Start):
             await self._lock.delete_run()
         return handled_wakeups
 
@@ -815,20 +840,20 @@ class WorkflowActivation:
         history = self._history
         forced = self._history.forced_cancel
         if history.pause_record is not None:
-            await self._remove_from_lists(records.STATE_PAUSED)
+            await self._remove_from_lists(run_states.PAUSED)
         if self._replay.unsent_progress:
             await self._send_progress()
         if forced is not None:
             await self._stop_abandoned_work(forced)
         is_cancelled = isinstance(result, Error) and isinstance(result.error, Cancelled)
-        if is_cancelled and forced is not None and forced.step == records.TIMEOUT:
+        if is_cancelled and forced is not None and forced.is_timeout:
             result = Error(TimedOut("the run has reached its time-out"))
             is_cancelled = False
         if isinstance(result, Error):
             meta = to_task_meta(result.error)
         else:
             meta = TaskMeta("", states.SUCCESS, result.unwrap())
-        is_cancelled = is_cancelled and any(one.kind == records.CANCEL for one in history.events)
+        is_cancelled = is_cancelled and bool(history.cancels)
         try:
             await self._write_end(meta, is_cancelled=is_cancelled)
         except UNSTORABLE_ERRORS as error:
@@ -840,7 +865,7 @@ class WorkflowActivation:
             meta = to_task_meta(unstorable)
             await self._write_end(meta)
         if isinstance(result, Error) and not is_cancelled:
-            name, run_id = records.split_history_queue_name(self._history_queue)
+            name, run_id = names.split_history_queue_name(self._history_queue)
             request = Request(name, run_id, args=(), kwargs={})
             await self._worker.report_failure(request, "a workflow run", result.error)
         if isinstance(result, Value):
@@ -849,17 +874,17 @@ class WorkflowActivation:
         await self._answer_queries()
         return handled_wakeups
 
-    def _warn_of_unread(self, unread: list[Record]) -> None:
+    def _warn_of_unread(self, unread: list[Signal]) -> None:
         """Log the signals that the run has missed. The sender of an update gets an error."""
-        if names := sorted({one.name for one in unread if not one.reply_to}):
+        if missed := sorted({one.name for one in unread if not one.reply_to}):
             log.warning(
                 "the workflow run %s has ended without reading these signals: %s. If their senders "
                 "must learn that, send them as updates",
                 self._history_queue,
-                ", ".join(names),
+                ", ".join(missed),
             )
 
-    async def _stop_abandoned_work(self, forced: Record) -> None:
+    async def _stop_abandoned_work(self, forced: Cancel) -> None:
         """Stop the tasks and children that were open at a forced cancel, even without a replay."""
         history = self._history
         for step_id, first in history.steps.items():
@@ -872,12 +897,15 @@ class WorkflowActivation:
                     terminate=history.terminating_cancel is not None,
                 )
 
-    def _end_record(self, meta: TaskMeta, *, is_cancelled: bool = False) -> Record:
-        end = Record(records.ENDED, name=meta.status, after=self._history.reopen_count)
-        end.step = records.CANCEL if is_cancelled else ""
-        end.reason = self._expiry_reason
+    def _end_record(self, meta: TaskMeta, *, is_cancelled: bool = False) -> Ended:
+        end = Ended(
+            status=meta.status,
+            is_cancelled=is_cancelled,
+            reopen_count=self._history.reopen_count,
+            expiry_rule=self._expiry_rule,
+        )
         if (keep_s := self._workflow.keep_s) < math.inf:
-            end.due_ms = messages.now_ms() + int(keep_s * 1000)
+            end.expiry_ms = messages.now_ms() + int(keep_s * 1000)
         serializer = self._workflow.app.conf.result_serializer
         return messages.set_record_value(end, meta.to_wire(), serializer)
 
@@ -901,7 +929,7 @@ class WorkflowActivation:
         wait_until_listed = self._start_listing(history.state)  # shares a sync with the result
         expires = self._workflow.keep_s < math.inf
         keep_ms = int(self._workflow.keep_s * 1000) if expires else 0
-        expiry = retention.create_expiry(history, self._expiry_reason, messages.now_ms() + keep_ms)
+        expiry = retention.create_expiry(history, self._expiry_rule, messages.now_ms() + keep_ms)
         requests = list(history.pending_requests.values())
         # The expiry must not delete a history whose result was lost, unless that expires, too.
         if requests == [start] and start.reply_to == RESULT_STREAM and self._outlives_results():
@@ -924,7 +952,7 @@ class WorkflowActivation:
         """Return whether the result stream may keep reports for longer than the run exists."""
         steps = self._history.steps.values()
         return self._workflow.keep_s < (self._workflow.app.conf.result_expires or math.inf) and (
-            self._has_told_followers or any(step.step != "function" for step in steps)
+            self._has_told_followers or any(step.step_kind != "function" for step in steps)
         )
 
     def _outlives_results(self) -> bool:
@@ -933,20 +961,20 @@ class WorkflowActivation:
         return 0 < result_expires_s <= self._workflow.keep_s < math.inf
 
     @property
-    def _expiry_reason(self) -> str:
+    def _expiry_rule(self) -> str:
         return retention.UNLESS_FAILED if self._workflow._keeps_failed_runs else retention.ALWAYS
 
     async def _reply_with_result(self, request: Record, meta: TaskMeta) -> None:
-        if request.kind == records.SIGNAL:
+        if isinstance(request, Signal):
             await self._writer.refuse(request, "has ended without answering this update")
         else:
             await self._writer.reply(request, meta)
 
-    async def _handle_finished_run(self, end: Record) -> list[DeliveredRecord]:
+    async def _handle_finished_run(self, end: Ended) -> list[DeliveredRecord]:
         """Answer late requests, and delete the history when it has expired."""
         handled_wakeups = list(self._wakeups)
         history = self._history
-        expiries = self._wakeups_of_kind(records.EXPIRE)
+        expiries = self._wakeups_of_kind(Expiry)
         try:
             meta = TaskMeta.from_wire(self._replay.decode_body(end))
         except Exception as error:  # noqa: BLE001 - the app may accept other content by now
@@ -961,36 +989,33 @@ class WorkflowActivation:
                 if record.id in history.pending_requests:
                     await self._reply_with_result(record, meta)
         late_ids = {one.id for one in history.events if one.position > end.position}
-        self._warn_of_unread(
-            [one for one in self._wakeups_of_kind(records.SIGNAL) if one.id in late_ids]
-        )
-        if any(query.record.name for query in self.reader.queries):
+        self._warn_of_unread([one for one in self._wakeups_of_kind(Signal) if one.id in late_ids])
+        if any(isinstance(one, Query) and one.name for one, _ in self.reader.queries):
             await self._replay_new_records()
         await self._answer_queries()
-        reasons = {
-            expiry.reason or self._expiry_reason
-            for expiry in filter(history.is_about_end, expiries)
+        rules = {
+            expiry.rule or self._expiry_rule for expiry in filter(history.is_about_end, expiries)
         }
         if (keep_s := self._workflow.keep_s) == math.inf:
             return handled_wakeups
-        if reasons:
-            await self._expire(reasons)
-        elif self._wakeups_of_kind(records.RENEW_EXPIRY):
+        if rules:
+            await self._expire(rules)
+        elif self._wakeups_of_kind(RenewExpiry):
             due_ms = end.at_ms + int(keep_s * 1000)
-            renewed = retention.create_expiry(history, self._expiry_reason, due_ms)
+            renewed = retention.create_expiry(history, self._expiry_rule, due_ms)
             await self._writer.wake_at(renewed, due_ms)
         return handled_wakeups
 
-    async def _expire(self, reasons: set[str]) -> None:
+    async def _expire(self, rules: set[str]) -> None:
         """Delete the run. If it has failed, only free its ID for now."""
         second = retention.second_expiry(self._history)
-        may_keep = reasons == {retention.UNLESS_FAILED} and second.due_ms > messages.now_ms()
+        may_keep = rules == {retention.UNLESS_FAILED} and second.due_ms > messages.now_ms()
         if may_keep and await self._has_failed():
             await self._writer.wake_at(second, second.due_ms)
-            await self._writer.write(retention.record_for_end(records.ID_FREED, self._history))
+            await self._writer.write(retention.end_notice(IdFreed, self._history))
             return
         await self._lock.delete_run()
-        if retention.AFTER_FAILURE in reasons:
+        if retention.AFTER_FAILURE in rules:
             log.warning(
                 "the failed workflow run %s has expired, and was deleted", self._history_queue
             )
@@ -998,4 +1023,4 @@ class WorkflowActivation:
     async def _has_failed(self) -> bool:
         if parent := retention.cancelling_parent(self._history):
             return await self._worker.transport.run_operation(partial(has_failed, parent))
-        return self._history.state == records.FAILURE
+        return self._history.state == run_states.FAILURE

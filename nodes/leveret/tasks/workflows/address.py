@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from leveret.extensions.run_states import RunState
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.tasks.calls.outbox.starts import PendingStart
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.endpoint.operations import OperationChannel
@@ -39,16 +39,16 @@ class RunAddress:
         self.tenant = tenant
         self.is_generated = is_generated
         self._app = app
-        self._unscoped = records.checked_history_queue_name(workflow, run_id)
+        self._unscoped = names.checked_history_queue_name(workflow, run_id)
         self._is_located = is_generated or not tenant
         self.queue = self._unscoped
         if not self._is_located:
-            self.queue = records.checked_history_queue_name(workflow, scoped_id(tenant, run_id))
+            self.queue = names.checked_history_queue_name(workflow, scoped_id(tenant, run_id))
 
     @property
     def stored_id(self) -> str:
         """The ID under which the broker knows the run."""
-        return records.split_history_queue_name(self.queue)[1]
+        return names.split_history_queue_name(self.queue)[1]
 
     def wait(self, deadline: Deadline = NO_DEADLINE, limit_s: float | None = None) -> None:
         """Locate the run. Block while its start is in an outbox, as `PendingStart.wait` does."""

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import trio
 
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.task_protocol.work_reports import HANGING_STEP, RunningWork, WorkReport
 from leveret.tasks import signals, states
 from leveret.tasks.protocol.message import Request
@@ -97,7 +97,7 @@ class Attempt:
         remaining_s = (step.options.deadline_ms(step.opened_ms) - messages.now_ms()) / 1000
         self._deadline = trio.current_time() + remaining_s
         self._scope = trio.CancelScope(deadline=self._deadline)
-        workflow, run_id = records.split_history_queue_name(writer.run)
+        workflow, run_id = names.split_history_queue_name(writer.run)
         self._stored_run_id = run_id
         self._context = StepContext(
             workflow,
@@ -111,7 +111,7 @@ class Attempt:
 
     def running_work(self) -> RunningWork | None:
         """Describe the attempt, unless it still waits for a thread."""
-        queue = records.wakeup_queue_name(self._context.workflow)
+        queue = names.wakeup_queue_name(self._context.workflow)
         report = WorkReport(HANGING_STEP, queue, self._step.name, self._stored_run_id)
         return RunningWork(self, report, self._heartbeat_count) if self._has_begun else None
 
@@ -224,7 +224,7 @@ class Attempt:
             request._hide_arguments()
         request.retries = self._step.failed_attempts
         request.timelimit = options.timeout_s, None
-        queue = records.wakeup_queue_name(context.workflow)
+        queue = names.wakeup_queue_name(context.workflow)
         request.delivery_info = {
             "exchange": "",
             "routing_key": queue,

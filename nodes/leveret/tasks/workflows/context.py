@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.task_protocol.revocations import revocation_id
 from leveret.tasks.endpoint.result_cache import ABORTED
 from leveret.tasks.execution.step_errors import is_step
@@ -88,7 +88,7 @@ def current_step() -> StepContext:
         )
     task: Any = running_task
     app = task.app
-    workflow, run_id = records.split_history_queue_name(request.reply_to or "")
+    workflow, run_id = names.split_history_queue_name(request.reply_to or "")
 
     def is_aborted() -> bool:
         id_ = revocation_id(request.id, request.headers)

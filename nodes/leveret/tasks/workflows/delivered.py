@@ -6,7 +6,8 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from leveret.client import AlreadySettled, Message
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import wire
+from leveret.task_protocol.histories.records import Record, Start
 
 
 class DeliveredRecord(NamedTuple):
@@ -18,7 +19,12 @@ class DeliveredRecord(NamedTuple):
     @classmethod
     def from_message(cls, message: Message) -> DeliveredRecord:
         """Parse the record in a message."""
-        return cls(Record.from_message(message.properties, message.body), message)
+        return cls(wire.decode(message.properties, message.body), message)
+
+    @property
+    def holds_ordered_key(self) -> bool:
+        """Whether this is the wake-up of a start, which holds up the later runs of its key."""
+        return isinstance(self.record, Start) and bool(self.record.ordered_group)
 
     async def ack(self) -> None:
         """Remove the message from its queue."""

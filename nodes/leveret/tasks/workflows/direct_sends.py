@@ -12,9 +12,8 @@ from collections.abc import Awaitable, Callable
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import DirectSend
 from leveret.tasks.calls.destinations import BROKER, Destination
 from leveret.tasks.endpoint.deadlines import Deadline
 from leveret.tasks.result import AnyResult, result_from_tuple
@@ -36,11 +35,14 @@ class DirectSends(Destination):
     """
 
     def __init__(
-        self, history: History, scheduler: BranchScheduler, on_change: Callable[[str, Record], None]
+        self,
+        history: History,
+        scheduler: BranchScheduler,
+        on_change: Callable[[str, DirectSend], None],
     ) -> None:
         self.may_send = False
         """Whether a worker continues the run, as opposed to checking, querying or unloading it."""
-        self.unstored: list[Record] = []
+        self.unstored: list[DirectSend] = []
         self._history = history
         self._scheduler = scheduler
         self._on_change = on_change
@@ -93,10 +95,10 @@ class DirectSends(Destination):
             return load(None)
         result = BROKER.run(send)
         body = json.dumps(dump(result), default=str).encode()
-        self.unstored.append(Record(records.DIRECT_SEND, key=key, arguments=digest, body=body))
+        self.unstored.append(DirectSend(key=key, arguments=digest, body=body))
         return result
 
-    def _must_match(self, record: Record) -> bool:
+    def _must_match(self, record: DirectSend) -> bool:
         # A retry may renew a `flow.key` in the arguments, and a query runs outside any branch.
         is_in_branch = self._scheduler.current_branch is not None
         return is_in_branch and bool(record.arguments) and record.epoch == self._history.epoch

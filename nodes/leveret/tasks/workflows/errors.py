@@ -7,7 +7,7 @@ from traceback import format_exception
 from typing import Final
 
 from leveret.client.typed_values import ValidationError
-from leveret.task_protocol.histories.records import describe_missing_run, split_history_queue_name
+from leveret.task_protocol.histories.names import describe_missing_run, split_history_queue_name
 from leveret.tasks.exceptions import CeleryError, UnusableValue, WorkerLostError
 from leveret.tasks.support.public_data import printable
 

@@ -16,7 +16,7 @@ from types import CodeType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, Protocol, TypeVar, overload
 from uuid import UUID
 
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Signal
 from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.tasks.protocol.tagged import unconverted
 from leveret.tasks.runtime.runnable import RunnableTask
@@ -476,7 +476,7 @@ class Flow(StepCaller):
         return not self._running_handler_count
 
     async def _handle_signal(
-        self, function: Callable[..., Any], record: Record, payload: object
+        self, function: Callable[..., Any], record: Signal, payload: object
     ) -> None:
         self._running_handler_count += 1
         call = None
@@ -503,7 +503,7 @@ class Flow(StepCaller):
             self._scheduler.running_branch.unanswered_signal = record
             await self.answer(value)
 
-    def _is_senders_fault(self, signal: Record, failed_call: partial[Any]) -> bool:
+    def _is_senders_fault(self, signal: Signal, failed_call: partial[Any]) -> bool:
         replay = self._replay
         return replay.is_set_aside(signal) or (replay.may_set_aside and is_wrong_call(failed_call))
 

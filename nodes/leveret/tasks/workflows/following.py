@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.client.loops import current_loop
 from leveret.common.backoff import doubled
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import names, run_states
+from leveret.task_protocol.histories.records import Watch
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
@@ -47,7 +47,7 @@ class RunStates:
         self._silence_s = SILENCE_MIN_S
         self._must_ask = True
         self._is_deleted = False
-        self._watch = Record(records.WATCH, new_id())
+        self._watch = Watch(new_id())
         """Asks a worker for the result, if the broker can't provide it."""
         self._has_sent_watch = False
 
@@ -93,7 +93,7 @@ class RunStates:
         stored = await read_state(self._address.queue, channel, with_end=True)
         if stored is None:
             await check_exists(self._address.queue, channel)
-        elif stored.status not in records.ENDED_STATES:
+        elif stored.status not in run_states.ENDED_STATES:
             return stored
         elif (end := decode_end(stored, self._app.conf)) is not None:
             return end
@@ -110,9 +110,9 @@ class RunStates:
             return answer
         if answer is None:
             self._subscribe(self._watch.id, is_task=True)
-            return self._change_status(self._status or records.STATE_RUNNING)
+            return self._change_status(self._status or run_states.RUNNING)
         self._start_id = answer.start_id
-        self._subscribe(records.progress_key(answer.start_id))
+        self._subscribe(names.progress_key(answer.start_id))
         return self._change_status(answer.status)
 
     def _on_error(self, error: Exception) -> None:
@@ -132,7 +132,7 @@ class RunStates:
             return None
         if self._is_deleted and not report.is_ready:
             raise UnknownRun.named(self._address.queue)
-        is_outdated = self._status == records.STATE_PAUSED and not report.is_ready
+        is_outdated = self._status == run_states.PAUSED and not report.is_ready
         return None if report.status == states.PENDING or is_outdated else report
 
     def _change_status(self, status: str) -> TaskMeta | None:

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Final
+from typing import Final, TypeVar
 
 from leveret.amqp.fields import Value
 from leveret.amqp.system_queues import system_mark
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import names, wire
+from leveret.task_protocol.histories.records import (
+    AttemptFailed,
+    Record,
+    Start,
+    StepDone,
+    StepFailed,
+    StepRecord,
+)
 from leveret.tasks import states
 from leveret.tasks.calls.message_groups import ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingMessage
@@ -21,11 +28,8 @@ _QUEUE_ARGUMENTS: Final = {"x-queue-type": "classic"}
 """The arguments of history and wake-up queues, which must be classic queues regardless of the
 vhost's default type."""
 _HISTORY_ARGUMENTS: Final = _QUEUE_ARGUMENTS | system_mark("history")
-_RECORD_KIND_BY_STATE: Final = {
-    states.SUCCESS: records.STEP_DONE,
-    states.RETRY: records.ATTEMPT_FAILED,
-    **dict.fromkeys(states.PROPAGATE_STATES, records.STEP_FAILED),
-}
+
+R = TypeVar("R", bound=Record)
 
 
 def now_ms() -> int:
@@ -37,12 +41,12 @@ def now_ms() -> int:
 def wakeup_queue(workflow: str) -> Queue:
     """Return the queue of wake-up messages, which tell workers to continue a workflow's runs."""
     return Queue(
-        records.wakeup_queue_name(workflow),
+        names.wakeup_queue_name(workflow),
         queue_arguments=_QUEUE_ARGUMENTS | system_mark("timers"),
     )
 
 
-def set_record_value(record: Record, value: object, serializer: str) -> Record:
+def set_record_value(record: R, value: object, serializer: str) -> R:
     """Put a value into the body of a record.
 
     Raises:
@@ -56,27 +60,27 @@ def set_record_value(record: Record, value: object, serializer: str) -> Record:
 
 def history_message(record: Record, run: str) -> OutgoingMessage:
     """Return a message that appends a record to a run's history without waking the run."""
-    return OutgoingMessage("", run, record.properties(now_ms()), record.body)
+    return OutgoingMessage("", run, wire.encode(record, now_ms()), record.body)
 
 
 def history_and_wakeup_message(record: Record, run: str, **headers: Value) -> OutgoingMessage:
     """Return a message that appends a record to a run's history and also wakes the run.
 
-    The message for a START record also declares the history queue.
+    The message for a start also declares the history queue.
     """
-    queue = wakeup_queue(records.split_history_queue_name(run)[0])
-    properties = record.properties(now_ms(), run=run, CC=[queue.name], **headers)
-    declare = _HISTORY_ARGUMENTS if record.kind == records.START else None
+    queue = wakeup_queue(names.split_history_queue_name(run)[0])
+    properties = wire.encode(record, now_ms(), run=run, CC=[queue.name], **headers)
+    declare = _HISTORY_ARGUMENTS if isinstance(record, Start) else None
     return OutgoingMessage("", run, properties, record.body, queue, declare)
 
 
 def wakeup_message(record: Record, run: str, after_ms: int = 0) -> OutgoingMessage:
     """Return a message that wakes a run after `after_ms`, without adding to its history."""
-    queue = wakeup_queue(records.split_history_queue_name(run)[0])
+    queue = wakeup_queue(names.split_history_queue_name(run)[0])
     headers: dict[str, Value] = {"x-delay": after_ms} if after_ms > 0 else {}
-    if record.ordered_group:  # a postponed start keeps its place
+    if isinstance(record, Start) and record.ordered_group:  # a postponed start keeps its place
         headers |= ordered_headers(record.ordered_group, is_retry=True)
-    properties = record.properties(now_ms(), run=run, **headers)
+    properties = wire.encode(record, now_ms(), run=run, **headers)
     return OutgoingMessage("", queue.name, properties, record.body, queue)
 
 
@@ -89,17 +93,21 @@ def convert_result_for_destination(
     progress. Any other result is returned unchanged.
     """
     run = result.routing_key
-    if not records.is_history_queue(run):
+    if not names.is_history_queue(run):
         return [result]
-    kind = _RECORD_KIND_BY_STATE.get(state)
-    if kind is None:
+    record: StepRecord
+    if state == states.SUCCESS:
+        record = StepDone(key)
+    elif state in states.PROPAGATE_STATES:
+        record = StepFailed(key, is_cancelled=state == states.REVOKED)
+    elif state == states.RETRY:
+        record = AttemptFailed()
+    else:
         return []  # progress would only fill the history
-    record = Record(
-        kind, request=key, content_type=result.properties.content_type, body=result.body
-    )
+    record.request_id = key
+    record.content_type = result.properties.content_type
+    record.body = result.body
     record.types = str((result.properties.headers or {}).get(TYPES_HEADER, ""))
-    if kind == records.ATTEMPT_FAILED:
+    if state == states.RETRY:
         return [history_message(record, run)]
-    record.id = key
-    record.reason = records.CANCEL if state == states.REVOKED else ""
     return [history_and_wakeup_message(record, run)]

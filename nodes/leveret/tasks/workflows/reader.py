@@ -14,11 +14,23 @@ from operator import attrgetter
 from typing import Final
 
 import trio
+from msgspec.structs import astuple
 
 from leveret.client import ClientError, Message
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import wire
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import (
+    Query,
+    Record,
+    Signal,
+    Start,
+    StepDone,
+    StepFailed,
+    StepRecord,
+    UnknownRecord,
+    Watch,
+    WorkerMarker,
+)
 
 from . import messages
 from .delivered import DeliveredRecord
@@ -40,8 +52,8 @@ After that, it finds the end of the history the slower way, by writing a marker.
 STRAY_RESULT_TTL_MS: Final = 600_000
 """How long to keep a result record that belongs to no step. Nodes read the replies to their own
 requests from such records."""
-_identity: Final = attrgetter("kind", "id", "epoch", "place", "name", "request", "at_ms")
-"""The fields by which a record is recognized when it is delivered again."""
+_result_key: Final = attrgetter("id", "epoch", "step_id", "name", "at_ms")
+"""The fields by which a worker recognizes a result that it has written."""
 
 
 class HistoryReader:
@@ -71,7 +83,7 @@ class HistoryReader:
         """Whether an earlier worker has left the run without releasing it."""
         self.recent_crash_count = 0
         """The number of workers that have died recently, since the run last made progress."""
-        self.expected_record: Record | None = None
+        self.expected_record: StepDone | None = None
         """A record of this worker that is in `history`, but hasn't been delivered yet."""
         self.is_outdated = False
         """Whether `history` differs from the queue, because that record didn't come next."""
@@ -164,7 +176,7 @@ class HistoryReader:
         self.follows_crash = has_owner_died or bool(history.lost_workers)
         if history.released_position is None:  # the first worker leaves no marker
             written = (one for one in history.events if one.epoch)
-            history.lost_workers.append(next(written, Record("")))
+            history.lost_workers.append(next(written, UnknownRecord()))
         self.recent_crash_count = self.markers.count_crashes(self._read_records)
         self.recent_crash_count += self.lock.recent_takeovers
         has_progress = any(record.epoch for record, _ in self._read_records)
@@ -187,29 +199,30 @@ class HistoryReader:
         delivered = DeliveredRecord.from_message(self.unread_messages.popleft())
         record = delivered.record
         expected = self.expected_record
-        if record.kind == records.WORKER_MARKER:
-            self.markers.delivered[record.id] = delivered
+        if type(record) is WorkerMarker:
+            self.markers.add(record, delivered)
         if self._repeats and self._repeats[_identity(record)]:
             self._repeats[_identity(record)] -= 1
             return record
         self._read_records.append(delivered)
         self.size_bytes += RECORD_BYTES + len(record.body)
         self.decoded_bytes += _decoded_size(record)
-        self.has_signals |= record.kind == records.SIGNAL
-        if expected is not None and _identity(record) == _identity(expected):
+        self.has_signals |= type(record) is Signal
+        if expected is not None and _is_copy(record, expected):
             self.expected_record = None
         elif self.history.add(record):
-            if (first := self.history.steps.get(record.place)) and first.step == "workflow":
+            steps = self.history.steps
+            if isinstance(record, StepRecord) and steps[record.step_id].step_kind == "workflow":
                 self.child_record_ms = record.at_ms
-            if record.kind == records.QUERY:
+            if type(record) is Query:
                 self.queries.append(delivered)
-            elif expected is not None and record.kind not in {records.WATCH, records.START}:
+            elif expected is not None and not isinstance(record, Watch | Start):
                 self.is_outdated = True
         if delivered.message.redelivered and not self.is_loaded:
             self.history.mark_as_delivered()
         return record
 
-    def expect(self, record: Record) -> None:
+    def expect(self, record: StepDone) -> None:
         """Add a record to the history that this worker is about to write."""
         self.history.add(record)
         self.expected_record = record
@@ -223,7 +236,9 @@ class HistoryReader:
         def on_resumed() -> None:
             self._delivery_count = 0
             self.unread_messages.clear()
-            self._repeats = Counter(_identity(one.record) for one in self._read_records)
+            # The history has changed some of its records, so this parses their messages again.
+            stored = (wire.decode(one.properties, one.body) for _, one in self._read_records)
+            self._repeats = Counter(map(_identity, stored))
 
         try:
             await self.lock.receive(on_message, on_resumed)
@@ -244,19 +259,31 @@ class HistoryReader:
             record = one.record
             if record is history.latest_start and record is not history.start:
                 needed = None
-            is_stray = record.kind in {records.STEP_DONE, records.STEP_FAILED} and not record.place
-            if record.kind == records.WATCH and 0 < record.due_ms < now_ms:
+            if type(record) is Watch and 0 < record.due_ms < now_ms:
                 history.pending_requests.pop(record.id, None)
                 await one.ack()
                 continue
-            is_old_stray = is_stray and record.at_ms < now_ms - STRAY_RESULT_TTL_MS
+            is_old_stray = record.at_ms < now_ms - STRAY_RESULT_TTL_MS and _is_stray_result(record)
             is_from_before_restart = (
                 needed is not None
                 and record not in needed
-                and record.kind not in {records.QUERY, records.WORKER_MARKER}
+                and not isinstance(record, Query | WorkerMarker)
             )
             if is_old_stray or is_from_before_restart:
                 await one.ack()
+
+
+def _identity(record: Record) -> object:
+    """Return what a record is recognized by when it is delivered again."""
+    return type(record), astuple(record)
+
+
+def _is_copy(delivered: Record, written: StepDone) -> bool:
+    return type(delivered) is StepDone and _result_key(delivered) == _result_key(written)
+
+
+def _is_stray_result(record: Record) -> bool:
+    return isinstance(record, StepDone | StepFailed) and not record.step_id
 
 
 def _decoded_size(record: Record) -> int:
@@ -269,4 +296,4 @@ def _is_new_start(wakeups: list[DeliveredRecord]) -> bool:
     """Return whether the only wake-up is that of a start, and no worker has had it before."""
     start, message = wakeups[0]
     is_repeated = message.redelivered or start.tries
-    return len(wakeups) == 1 and start.kind == records.START and not is_repeated
+    return len(wakeups) == 1 and isinstance(start, Start) and not is_repeated

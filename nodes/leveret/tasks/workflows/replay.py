@@ -11,9 +11,24 @@ from typing import Any, Final
 from outcome import Error, Value
 
 from leveret.client.outcomes import error_summary
-from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import (
+    AttemptFailed,
+    Cancel,
+    DirectSend,
+    Record,
+    ReplayedRecord,
+    SetAside,
+    Signal,
+    StepClosed,
+    StepDone,
+    StepError,
+    StepFailed,
+    StepRecord,
+    StepStarted,
+    StepWarning,
+    Version,
+)
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.destinations import current_destination
 from leveret.tasks.config.configuration import Configuration
@@ -35,8 +50,6 @@ from .scheduler import RULES, BranchScheduler, Step
 from .stored import histories
 from .stored.plain_values import ValueForm
 
-RETIRED_VERSION: Final = "retired"
-"""The flag of a version record that may be ignored once the code no longer calls `flow.version`."""
 UNSENT_PROGRESS_MAX: Final = 100
 WARNINGS_MAX: Final = 10
 """The number of steps with changed arguments that are reported for one run."""
@@ -58,23 +71,23 @@ class Replay:
         self.now_ms = 0
         """The time of the latest record."""
         self.query_handlers: dict[str, Callable[..., object]] = {}
-        self.unstored_versions: list[Record] = []
+        self.unstored_versions: list[Version] = []
         """The version records that the worker must store before it begins another step."""
-        self.warnings: list[Record] = []
+        self.warnings: list[StepWarning] = []
         """The reports of steps whose arguments differ from the recorded ones."""
         self.reread_keys: dict[str, list[str]] = {}
         """For each `flow.key` that the code has read in several places, the steps that got it."""
         self.unpassed_keys: dict[str, str] = {}
         """The name of each `flow.key` that the code has read, and that no step has got yet."""
-        self.unstored_refusals: list[tuple[Record, Exception]] = []
+        self.unstored_refusals: list[tuple[SetAside, Exception]] = []
         """The reports of signals that were set aside, with the errors for their senders."""
         self.unsent_progress: deque[object] = deque(maxlen=UNSENT_PROGRESS_MAX)
         self.catching_waits: set[object] = set()
         """The places in the code that are known to handle a wrong signal themselves."""
-        self.tried_signal: Record | None = None
+        self.tried_signal: Signal | None = None
         """In a spare replay, the signal whose effect it shows, by raising `tried_error`."""
         self.tried_error: Exception | None = None
-        self._set_aside: dict[str, Record] = {}
+        self._set_aside: dict[str, SetAside] = {}
         self._conf = conf
         self._is_strict = is_strict
         self._versions: dict[str, bool] = {}
@@ -110,12 +123,11 @@ class Replay:
         assert start_record is not None
         self.now_ms = start_record.at_ms
         self._key_version = histories.KeyVersion(self.history, self._store_version)
-        self._last_used_position = max(
-            (_used_position(event) for event in events if event.epoch), default=-1
-        )
-        self._last_step_position = max(
-            (_used_position(event) for event in events if event.epoch and event.place), default=-1
-        )
+        for event in events:
+            if event.epoch and isinstance(event, StepRecord):
+                self._last_step_position = max(self._last_step_position, _used_position(event))
+        versions = (one.after for one in self.history.versions.values())
+        self._last_used_position = max([self._last_step_position, *versions])
         args, kwargs = self.decode_for_code(start_record)
         self._run_code(self.scheduler.start_root, function(self, *args, **kwargs))
 
@@ -130,10 +142,10 @@ class Replay:
             self._run_code(self._apply_records, new)
         return self._applied_count == len(events)
 
-    def unread_signals(self) -> list[Record]:
+    def unread_signals(self) -> list[Signal]:
         """Return the signals that have arrived, and that the code hasn't asked for."""
         unapplied = self.history.events[self._applied_count :]
-        late = (event for event in unapplied if event.kind == records.SIGNAL)
+        late = (event for event in unapplied if isinstance(event, Signal))
         return [*self.scheduler.unread_signals, *late]
 
     def close(self) -> None:
@@ -155,7 +167,7 @@ class Replay:
     def _progress(self) -> object:
         return self, self._applied_count, self.scheduler.current_branch
 
-    def _apply_records(self, new: list[Record]) -> None:
+    def _apply_records(self, new: list[ReplayedRecord]) -> None:
         for record in new:
             self._applied_count += 1
             self.scheduler.record_number = record.position
@@ -179,17 +191,17 @@ class Replay:
         is_known = record is not None and (name in RULES or not self._is_overtaken(record))
         self._versions[name] = is_known or is_new or is_retired
         if is_new and not is_known:
-            self._store_version(name, RETIRED_VERSION if is_retired else "")
+            self._store_version(name, is_retired=is_retired)
 
-    def _is_overtaken(self, version: Record) -> bool:
+    def _is_overtaken(self, version: Version) -> bool:
         """Return whether another worker went on without this record, which a node held back."""
         return histories.knows_rules(version) and any(
             version.after <= step.after and step.position < version.position
             for step in self.history.steps.values()
         )
 
-    def _store_version(self, name: str, flag: str = "") -> Record:
-        record = Record(records.VERSION, name=name, step=flag, after=self.scheduler.record_number)
+    def _store_version(self, name: str, *, is_retired: bool = False) -> Version:
+        record = Version(name=name, is_retired=is_retired, after=self.scheduler.record_number)
         self.unstored_versions.append(record)
         self._unread_versions.add(name)
         return record
@@ -227,28 +239,29 @@ class Replay:
         is_open = self.history.end_record is None and self.tried_signal is None
         return is_open and self._last_step_position < self.scheduler.record_number
 
-    def is_set_aside(self, signal: Record) -> bool:
+    def is_set_aside(self, signal: Signal) -> bool:
         """Return whether this replay or an earlier one has set a signal aside."""
         return self._report_about(signal) is not None
 
-    def _report_about(self, signal: Record) -> Record | None:
-        key = records.signal_key(signal)
-        return self.history.set_aside.get(key) or self._set_aside.get(key)
+    def _report_about(self, signal: Signal) -> SetAside | None:
+        return self.history.set_aside.get(signal.key) or self._set_aside.get(signal.key)
 
     def set_aside(
-        self, signal: Record, error: Exception, *, reason: str = "", answers: bool = True
+        self, signal: Signal, error: Exception, *, discards: bool = False, answers: bool = True
     ) -> None:
         """Report why a signal isn't used. With `answers`, an update's sender gets the error."""
         if not self.is_set_aside(signal):
-            report = Record(records.SET_ASIDE, name=signal.name, reason=reason)
-            report.key = records.signal_key(signal)
-            report.step = records.ANSWERED if answers else ""
-            report.body = error_summary(error).encode()
-            self._set_aside[report.key] = report
+            report = self._set_aside[signal.key] = SetAside(
+                signal_key=signal.key,
+                signal_name=signal.name,
+                is_answered=answers,
+                is_discarded=discards,
+                body=error_summary(error).encode(),
+            )
             self.unstored_refusals.append((report, error))
 
     @contextmanager
-    def try_signal(self, signal: Record) -> Generator[Replay]:
+    def try_signal(self, signal: Signal) -> Generator[Replay]:
         """Yield a spare replay that has come as far as this one, but has used `signal`."""
         spare = Replay(self.history, self._conf)
         spare.tried_signal = signal
@@ -261,73 +274,74 @@ class Replay:
         finally:
             spare.close()
 
-    def _apply_signal(self, signal: Record) -> None:
+    def _apply_signal(self, signal: Signal) -> None:
         report = self._report_about(signal)
-        if report is not None and report.reason == records.DISCARDED:
+        if report is not None and report.is_discarded:
             return
         try:
             payload = self.decode_for_code(signal)
         except (ContentDisallowed, InvalidTaskError) as error:
             if not self.may_set_aside:
                 raise  # an earlier worker could read it
-            self.set_aside(signal, error, reason=records.DISCARDED)
+            self.set_aside(signal, error, discards=True)
         else:
             self.scheduler.deliver_signal(signal, payload)
 
-    def _apply_record(self, record: Record) -> None:
-        scheduler = self.scheduler
-        kind = record.kind
-        if kind == records.SIGNAL:
+    def _apply_record(self, record: ReplayedRecord) -> None:
+        if isinstance(record, StepRecord):
+            if (step := self.scheduler.find_step(record)) is not None:
+                self._compare_arguments(step, record)
+                self._apply_step_record(step, record)
+        elif isinstance(record, Signal):
             self._apply_signal(record)
-        elif kind == records.CANCEL:
-            scheduler.cancel(is_forced=record.name == records.FORCED_CANCEL)
-            if record.reason == records.TERMINATE:  # it may follow an ordinary cancel
-                cancelled = (step for step in scheduler.open_steps.values() if step.is_cancelled)
-                scheduler.changed_steps.update(dict.fromkeys(cancelled))
-        elif kind == records.VERSION:
-            self._unread_versions.discard(record.name)
-            is_own = record.name in histories.OWN_VERSIONS
-            is_needed = record.step != RETIRED_VERSION and not is_own
-            if is_needed and record.name not in self._versions and not self._is_overtaken(record):
-                raise Mismatch(
-                    f"the new workflow code no longer calls flow.version({record.name!r}), "
-                    "although older runs depend on it. Restore that line"
-                )
-        elif (step := scheduler.find_step(record)) is not None:
-            self._compare_arguments(step, record)
-            self._apply_step_record(step, record)
+        elif isinstance(record, Cancel):
+            self._apply_cancel(record)
+        else:
+            self._apply_version(record)
 
-    def _apply_step_record(self, step: Step, record: Record) -> None:
-        kind = record.kind
-        if kind == records.STEP_CLOSED:
+    def _apply_cancel(self, cancel: Cancel) -> None:
+        scheduler = self.scheduler
+        scheduler.cancel(is_forced=cancel.is_forced)
+        if cancel.terminates:  # it may follow an ordinary cancel
+            cancelled = (step for step in scheduler.open_steps.values() if step.is_cancelled)
+            scheduler.changed_steps.update(dict.fromkeys(cancelled))
+
+    def _apply_version(self, version: Version) -> None:
+        self._unread_versions.discard(version.name)
+        is_needed = not version.is_retired and version.name not in histories.OWN_VERSIONS
+        if is_needed and version.name not in self._versions and not self._is_overtaken(version):
+            raise Mismatch(
+                f"the new workflow code no longer calls flow.version({version.name!r}), "
+                "although older runs depend on it. Restore that line"
+            )
+
+    def _apply_step_record(self, step: Step, record: StepRecord) -> None:
+        kind = type(record)
+        if kind is StepClosed:
             raise Mismatch(
                 f"the new workflow code does not match this run's history at step {step.step_id}. "
                 "Restore the old code, or wrap your change in `if flow.version(…)`"
             )
-        is_revoked = step.kind == "task" and record.reason == records.CANCEL
+        is_revoked = step.kind == "task" and isinstance(record, StepFailed) and record.is_cancelled
         if is_revoked and record.content_type not in self._accept:
             # A node has ended a revoked task. It writes JSON, whatever the app accepts.
             self.scheduler.complete_step(step, Error(TaskRevokedError("revoked")))
             return
-        if kind in {records.STEP_DONE, records.STEP_FAILED}:
+        if kind is StepDone or kind is StepFailed:
             value: Any = None
             if record.body:
                 value = decoded_result(TaskMeta.from_wire(self.decode_for_code(record)))
-            if kind == records.STEP_FAILED and (
-                isinstance(value, UnusableValue) or is_outdated(value)
-            ):
+            if kind is StepFailed and (isinstance(value, UnusableValue) or is_outdated(value)):
                 raise UnusableValue(
                     f"step {step.step_id} ({step.name}): {value}. Correct the code, and use "
                     "retry_run, which executes the step again"
                 )
-            self.scheduler.complete_step(
-                step, Error(value) if kind == records.STEP_FAILED else Value(value)
-            )
+            self.scheduler.complete_step(step, Error(value) if kind is StepFailed else Value(value))
             return
         if step.kind != "function":
             step.begun_record = step.begun_record or record
-            step.is_sent |= kind != records.STEP_STARTED
-        elif kind == records.ATTEMPT_FAILED:
+            step.is_sent |= kind is not StepStarted
+        elif kind is AttemptFailed:
             step.failed_attempts += 1
             step.failed_record_number = record.position
             step.retry_at_ms = record.due_ms
@@ -336,7 +350,7 @@ class Replay:
             step.is_sent |= record.due_ms == step.retry_at_ms  # the timer for the next attempt
         self.scheduler.changed_steps[step] = None
 
-    def _compare_arguments(self, step: Step, record: Record) -> None:
+    def _compare_arguments(self, step: Step, record: StepRecord) -> None:
         if record is not self.history.steps.get(step.step_id):
             return
         is_same = not record.arguments or _has_same_arguments(step, record)
@@ -344,31 +358,36 @@ class Replay:
             return
         self._report_change(
             record,
+            step.step_id,
             f"step {step.step_id} ({step.name})",
             f" ({self.scheduler.awaiting_line(step)})",
             is_accepted=record.position <= self.history.accepted_position,
         )
 
-    def _has_same_child(self, step: Step, record: Record) -> bool:
+    def _has_same_child(self, step: Step, record: StepRecord) -> bool:
         if not histories.checks_arguments(self.history, record):
             return True
         unscoped = unscoped_id(self.history.tenant, record.child)
         return step.options.run_id in {record.child, unscoped}
 
-    def _report_changed_send(self, name: str, record: Record) -> None:
+    def _report_changed_send(self, name: str, record: DirectSend) -> None:
         if not histories.checks_arguments(self.history, record):
             return
         is_accepted = record.key in self.history.accepted_sends
         try:
-            self._report_change(record, f"the call of {name}", "", is_accepted=is_accepted)
+            self._report_change(
+                record, record.key, f"the call of {name}", "", is_accepted=is_accepted
+            )
         except Mismatch as error:  # the workflow's code must not catch it
             self.scheduler.pause_error = self.scheduler.pause_error or error
             self.direct_sends.may_send = False
 
-    def _report_change(self, record: Record, subject: str, line: str, *, is_accepted: bool) -> None:
+    def _report_change(
+        self, record: Record, subject: str, title: str, line: str, *, is_accepted: bool
+    ) -> None:
         """Raise `Mismatch` for other arguments than the recorded ones, or only warn."""
         text = (
-            f"{subject} was recorded with other arguments than the code passes now{line}. Either "
+            f"{title} was recorded with other arguments than the code passes now{line}. Either "
             "the code has changed, or it isn't deterministic: it may loop over a set, or read the "
             "clock or a random ID, also in a field's default"
         )
@@ -380,16 +399,16 @@ class Replay:
                 f"{text}. Correct the code. If the recorded results are still right, use "
                 "resume_run with --accept-changed-arguments"
             )
-        self.warn(record.place or record.key, text)
+        self.warn(subject, text)
 
     def warn(self, step_id: str, text: str) -> None:
         """Report something about a step that doesn't stop the run."""
         if len(self.warnings) < WARNINGS_MAX:
             body = text.encode(errors="replace")
-            self.warnings.append(Record(records.WARNING, place=step_id, body=body))
+            self.warnings.append(StepWarning(subject=step_id, body=body))
 
 
-def _has_same_arguments(step: Step, record: Record) -> bool:
+def _has_same_arguments(step: Step, record: StepRecord) -> bool:
     """Return whether the arguments are equal, be they passed by position or by keyword."""
     if _matches(step.arguments, record):
         return True
@@ -399,7 +418,7 @@ def _has_same_arguments(step: Step, record: Record) -> bool:
     return any(_matches(calls.arguments_text(call).digests(), record) for call in others)
 
 
-def _matches(digests: calls.Digests, record: Record) -> bool:
+def _matches(digests: calls.Digests, record: StepRecord) -> bool:
     """Return whether a record has these arguments, except for fields that have their defaults."""
     if histories.has_only_outline(record):
         return record.arguments in {digests.outline, digests.outline_without_defaults}
@@ -407,9 +426,11 @@ def _matches(digests: calls.Digests, record: Record) -> bool:
     return whole == digests.whole or (record.non_defaults or whole) == digests.without_defaults
 
 
-def _used_position(written: Record) -> int:
+def _used_position(written: StepRecord) -> int:
     """Return the last position that the code must have reached for a worker to write a record."""
-    return written.position - 1 if written.reason == records.CANCEL else written.after
+    if isinstance(written, StepError) and written.is_cancelled:
+        return written.position - 1
+    return written.after
 
 
 def _has_version(written: Record, name: str) -> bool:

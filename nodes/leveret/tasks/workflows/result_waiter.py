@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client import NotFound
 from leveret.client.loops import current_loop
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import names
+from leveret.task_protocol.histories.records import Watch
 from leveret.tasks.endpoint.deadlines import Deadline
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.exceptions import (
@@ -38,7 +38,7 @@ class ResultWaiter:
     watch: the record that asks for this result again. With None, the history isn't checked.
     """
 
-    def __init__(self, app: App, run: str, answer: AsyncResult[Any], watch: Record | None) -> None:
+    def __init__(self, app: App, run: str, answer: AsyncResult[Any], watch: Watch | None) -> None:
         self._app = app
         self._run = run
         self._answer = answer
@@ -59,7 +59,7 @@ class ResultWaiter:
             return self._answer.get(deadline.remaining_s, on_interval=check_if_due)
         except TimeoutError:
             if not self._app._results.cache.has_final_state(self._answer.id):
-                workflow, id_ = records.split_history_queue_name(self._run)
+                workflow, id_ = names.split_history_queue_name(self._run)
                 raise TimeoutError(
                     f"run {id_} of {workflow} did not end within {deadline.timeout_s:g} s. It may "
                     "still be running, lack a worker, or be paused, for example because its "
@@ -89,7 +89,7 @@ class ResultWaiter:
             if history.consumer_count or history.message_count > 1:
                 return
             if history.message_count:
-                name = records.wakeup_queue_name(records.split_history_queue_name(self._run)[0])
+                name = names.wakeup_queue_name(names.split_history_queue_name(self._run)[0])
                 if (await channel.declare_queue(name, passive=True)).message_count:
                     return  # it is more likely a new run that waits for a worker
             watch.reply_to = self._app._results.reply_to()

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal
 
 from outcome import Error, Outcome, Value, capture
 
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Signal, StepRecord
 from leveret.tasks.support.public_data import printable
 
 from . import diagnostics
@@ -39,7 +39,7 @@ _PACKAGE_DIRECTORY: Final = str(Path(__file__).parent)
 StepKind = Literal[
     "function", "task", "workflow", "sleep", "signal", "condition", "send", "answer", "restart"
 ]
-SignalHandler = Callable[[Record, object], Coroutine[Any, Any, None]]
+SignalHandler = Callable[[Signal, object], Coroutine[Any, Any, None]]
 
 
 @dataclass(eq=False, slots=True)
@@ -57,10 +57,10 @@ class Step:
     call: partial[Any] | None = None
     """The callable to run, with its arguments."""
     signal: str | None = None
-    signal_filter: Callable[[Record, object], Outcome[Any] | None] | None = None
+    signal_filter: Callable[[Signal, object], Outcome[Any] | None] | None = None
     """Converts a signal's payload, or returns None if the step must go on waiting."""
     seconds: float | None = None
-    update: Record | None = None
+    update: Signal | None = None
     """The update that this step answers."""
     condition: Callable[[], object] | None = None
     options: StepOptions = field(default=StepOptions())
@@ -83,7 +83,7 @@ class Step:
     retry_at_ms: int = 0
     after_record_number: int = 0
     """The position in the history of the record that led to this step."""
-    begun_record: Record | None = None
+    begun_record: StepRecord | None = None
     is_sent: bool = False
     is_cancelled: bool = False
     """Whether the step's branch was cancelled. The branch still waits until the step's call has
@@ -131,7 +131,7 @@ class Branch:
     """Whether the branch has been cancelled. Its clean-up steps must not be cancelled again."""
     interrupt_count: int = 0
     """How often a cancel, or the failure in a nursery that is still open, has hit the branch."""
-    unanswered_signal: Record | None = None
+    unanswered_signal: Signal | None = None
     """The last signal that the branch received, until the branch answers it."""
     key: NextKey = field(default_factory=NextKey)
 
@@ -210,13 +210,13 @@ class BranchScheduler:
         self.start_branch(self._root)
         self._run_ready()
 
-    def find_step(self, record: Record) -> Step | None:
+    def find_step(self, record: StepRecord) -> Step | None:
         """Return the open step that a history record refers to, or None if the step has finished.
 
         Raises:
             Mismatch: the code has another step there, or none.
         """
-        step_id = record.place
+        step_id = record.step_id
         if step_id in self._finished_step_ids:
             return None
         step = self.open_steps.get(step_id)
@@ -240,7 +240,7 @@ class BranchScheduler:
         self._resume(step, result)
         self._run_ready()
 
-    def deliver_signal(self, record: Record, payload: object) -> None:
+    def deliver_signal(self, record: Signal, payload: object) -> None:
         """Pass a signal to its handler or to the first branch that waits for it, or store it."""
         if self._is_wanted(record.name):
             self._hand_over(record, payload)
@@ -402,7 +402,7 @@ class BranchScheduler:
     def _is_wanted(self, name: str) -> bool:
         return name in self.signal_handlers or bool(self._signal_waiters.get(name))
 
-    def _hand_over(self, record: Record, payload: object) -> None:
+    def _hand_over(self, record: Signal, payload: object) -> None:
         if record.name in self.signal_handlers:
             self._start_handler(record, payload)
         else:
@@ -423,7 +423,7 @@ class BranchScheduler:
             self._hand_over(*unread.pop(oldest_name))
         return bool(self._deferred_names)
 
-    def _start_handler(self, record: Record, payload: object) -> None:
+    def _start_handler(self, record: Signal, payload: object) -> None:
         self._handled_counts[record.name] += 1
         branch = Branch(
             f"{record.name}:{self._handled_counts[record.name]}",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final, TypeVar
 
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Watch
 
 from . import messages
 from .state_reader import StoredState
@@ -23,7 +23,7 @@ class SentRecords:
     def __init__(self) -> None:
         self._input_times_ms: OrderedDict[str, int] = OrderedDict()
         self._awaited_input_ids: OrderedDict[str, str] = OrderedDict()
-        self._watches: OrderedDict[tuple[str, str], Record] = OrderedDict()
+        self._watches: OrderedDict[tuple[str, str], Watch] = OrderedDict()
 
     def add_input(self, run: str) -> None:
         """Note that a signal or a cancel has been stored."""
@@ -38,11 +38,11 @@ class SentRecords:
         age_ms = min(abs(messages.now_ms() - time_ms) for time_ms in times_ms)
         return max(INPUT_WAIT_MS - age_ms, 0) / 1000
 
-    def add_watch(self, run: str, start_id: str, watch: Record) -> None:
+    def add_watch(self, run: str, start_id: str, watch: Watch) -> None:
         """Note that a request for the result has been stored."""
         _put(self._watches, (run, start_id), watch)
 
-    def find_watch(self, run: str, start_id: str, due_ms: int) -> Record | None:
+    def find_watch(self, run: str, start_id: str, due_ms: int) -> Watch | None:
         """Return a watch that lasts until `due_ms`, where 0 means forever."""
         watch = self._watches.get((run, start_id))
         if watch is not None and (not watch.due_ms or 0 < due_ms <= watch.due_ms):

@@ -13,7 +13,7 @@ from typing import Any
 from outcome import Error, Outcome, Value, capture
 
 from leveret.client.typed_values import ValidationError
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Signal
 from leveret.tasks.runtime.validation import TypeConverter, convert_to
 
 from . import calls
@@ -34,7 +34,7 @@ class SignalFilter:
         self._location = location
         self._fatal_cases: set[object] = set()
 
-    def __call__(self, signal: Record, payload: object) -> Outcome[Any] | None:
+    def __call__(self, signal: Signal, payload: object) -> Outcome[Any] | None:
         """Return the result of the wait, or None if the signal is set aside."""
         replay = self._replay
         if replay.is_set_aside(signal):
@@ -49,7 +49,7 @@ class SignalFilter:
                 return None
         return Value(None) if payload is None else outcome
 
-    def _is_fatal(self, signal: Record, *, is_none: bool) -> bool:
+    def _is_fatal(self, signal: Signal, *, is_none: bool) -> bool:
         """Remember each answer, so that a flood of signals doesn't cost a replay for each."""
         case = self._location, is_none
         if case not in self._fatal_cases and case not in self._replay.catching_waits:
@@ -59,7 +59,7 @@ class SignalFilter:
                 self._replay.catching_waits.add(case)
         return case in self._fatal_cases
 
-    def _fails_dry_run(self, signal: Record, *, is_none: bool) -> bool:
+    def _fails_dry_run(self, signal: Signal, *, is_none: bool) -> bool:
         # If the spare replay fails, the real one finds out why.
         with suppress(Exception), self._replay.try_signal(signal) as spare:
             errors = uncaught_errors(spare.scheduler)

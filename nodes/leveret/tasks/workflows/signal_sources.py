@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from leveret.client import Channel, Message, MessageTooLarge
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import names
+from leveret.task_protocol.histories.records import Signal
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.calls.outbox.starts import PendingStart
 from leveret.tasks.endpoint.async_transport import AsyncTransport
@@ -76,15 +76,15 @@ async def _forward_message(
         translated = source.translate(message)
         if translated is not None:
             id_, payload = translated
-            run = records.checked_history_queue_name(source.workflow, str(id_))
+            run = names.checked_history_queue_name(source.workflow, str(id_))
             # With the message's own ID, the run recognizes a message that is delivered twice.
             message_id = message.properties.message_id
             signal_id = (
-                records.idempotency_key(source.queue.name, source.name, message_id)
+                names.idempotency_key(source.queue.name, source.name, message_id)
                 if message_id
                 else new_id()
             )
-            signal = Record(records.SIGNAL, signal_id, name=source.name)
+            signal = Signal(signal_id, name=source.name)
             messages.set_record_value(signal, payload, app.conf.task_serializer)
     except Exception as error:  # noqa: BLE001 - raised by the user's function
         translated = None
@@ -103,7 +103,7 @@ async def _forward_message(
 
 
 async def _send_signal(
-    signal: Record, run: str, app: App, transport: AsyncTransport
+    signal: Signal, run: str, app: App, transport: AsyncTransport
 ) -> Exception | None:
     """Send a signal to a run. Return the reason if the run can't get it."""
     unsent_start: OperationalError | None = None

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from leveret.client import AccessRefused, NotFound, PreconditionFailed, Properties
 from leveret.client.errors import is_transient
 from leveret.extensions.run_states import END_BYTES_MAX, GetRunState, RunState
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import names, run_states, wire
+from leveret.task_protocol.histories.records import Record, Signal
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.endpoint.operations import OperationChannel
@@ -46,15 +46,15 @@ async def check_receiver(
     Raises:
         UnknownRun: there is no such run. RunEnded, NoAnswer: it has ended before a signal.
     """
-    if record.kind != records.SIGNAL:
+    if not isinstance(record, Signal):
         await check_exists(run, channel)
         return
     request = GetRunState(run, record_id=record.id if may_be_sent else "")
     with _unknown_if_missing(run):
         found = await channel.request(request, RunState)
-    if found.state not in records.ENDED_STATES or found.has_record:
+    if found.state not in run_states.ENDED_STATES or found.has_record:
         return
-    workflow, id_ = records.split_history_queue_name(run)
+    workflow, id_ = names.split_history_queue_name(run)
     if record.reply_to:
         raise NoAnswer(f"run {id_} of {workflow} has ended without answering this update")
     raise RunEnded(
@@ -98,14 +98,14 @@ async def read_state(
 async def has_failed(run: str, channel: OperationChannel) -> bool:
     """Return whether a run exists and has failed. A cancelled run hasn't."""
     with suppress(UnknownRun, AccessRefused, PreconditionFailed), _unknown_if_missing(run):
-        return (await channel.request(GetRunState(run), RunState)).state == records.FAILURE
+        return (await channel.request(GetRunState(run), RunState)).state == run_states.FAILURE
     return False
 
 
 async def has_worker(workflow: str, channel: OperationChannel) -> bool:
     """Return whether any worker takes the wake-ups of a workflow."""
     with suppress(NotFound, AccessRefused):
-        wakeups = await channel.declare_queue(records.wakeup_queue_name(workflow), passive=True)
+        wakeups = await channel.declare_queue(names.wakeup_queue_name(workflow), passive=True)
         return wakeups.consumer_count > 0
     return False
 
@@ -140,6 +140,6 @@ async def _read(run: str, channel: OperationChannel, part_bytes: int) -> StoredS
         body += reply.end_part
         if len(body) >= reply.end_size:
             break
-    status = records.FAILURE if reply.state == records.CANCELLED else reply.state
-    end = Record.from_message(Properties.decode(header), bytes(body)) if header else None
+    status = run_states.FAILURE if reply.state == run_states.CANCELLED else reply.state
+    end = wire.decode(Properties.decode(header), bytes(body)) if header else None
     return StoredState(status, reply.start_id, end, reply.input_id, reply.input_at_ms)

@@ -13,14 +13,29 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from leveret.client import AccessRefused, ClientError
 from leveret.client.errors import is_permanent
 from leveret.client.tracing import continued
 from leveret.client.typed_values import ValidationError
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import names
+from leveret.task_protocol.histories.records import (
+    AttemptFailed,
+    Interrupted,
+    Record,
+    Reopen,
+    Restart,
+    Signal,
+    StepClosed,
+    StepDone,
+    StepError,
+    StepFailed,
+    StepRecord,
+    StepSent,
+    StepStarted,
+    Timer,
+)
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.task_protocol.revocations import REVOCATION_ID_HEADER
@@ -49,6 +64,7 @@ from .stored import histories, plain_values
 from .workflow import Run, Workflow
 from .writer import UNSTORABLE_ERRORS, RunWriter, failure_meta
 
+S = TypeVar("S", bound=StepRecord)
 StepAction = Callable[[Step], Awaitable[None]]
 RUNNING_ACTIONS_MAX: Final = 100
 """The maximum number of step functions and history writes that one run has in progress. Further
@@ -75,7 +91,7 @@ class StepExecutor:
         writer: RunWriter,
         in_thread: ThreadRunner,
         *,
-        write_result: Callable[[Record], Awaitable[None]],
+        write_result: Callable[[StepDone], Awaitable[None]],
         on_retry: Callable[[int, BaseException], None],
         report_failure: FailureReporter,
     ) -> None:
@@ -116,7 +132,7 @@ class StepExecutor:
             step for step in self._interrupted_steps if step.failed_record_number <= begun_position
         }
         """Those whose latest attempt may have begun, until this worker has counted it."""
-        self._interruptions: dict[Step, Record] = {}
+        self._interruptions: dict[Step, Interrupted] = {}
         """The records that count such attempts, until they are stored."""
 
     def _may_have_begun(self, step: Step) -> bool:
@@ -327,7 +343,7 @@ class StepExecutor:
         is_repeat = step in self._uncounted_steps
         if is_repeat:
             self._uncounted_steps.remove(step)
-            self._interruptions[step] = Record(records.INTERRUPTED, new_id(), request=key)
+            self._interruptions[step] = Interrupted(new_id(), step_key=key)
             self._history.add(self._interruptions[step])
         return Attempt(
             step,
@@ -392,7 +408,7 @@ class StepExecutor:
         if retry_at_ms:
             self._on_retry(count, error)
             if retry_at_ms <= messages.now_ms():  # no timer follows, but retries count by wake-ups
-                await self._writer.wake_at(Record(records.TIMER), retry_at_ms)
+                await self._writer.wake_at(Timer(), retry_at_ms)
 
     def _retry_time_ms(self, step: Step, error: BaseException) -> int:
         """Return when to call a function again after this error, or 0 if the step has failed."""
@@ -407,26 +423,27 @@ class StepExecutor:
 
     async def _answer_update(self, step: Step) -> None:
         assert step.call is not None
-        record = self._make_record(records.STEP_DONE, step)
+        record = self._make_record(StepDone, step)
         if step.update is not None:
             await self._writer.reply(step.update, step.call())
-            record.request = step.update.id
+            record.request_id = step.update.id
         await self._writer.write(record)
 
     async def _record_restart(self, step: Step) -> None:
         assert step.call is not None
         unread = {one.id for one in self._scheduler.unread_signals}
-        record = Record(records.RESTART, after=self._history.restart_count + 1)
-        record.reason = "" if self._history.has_timeout else records.REOPEN
+        record = Restart(restart_count=self._history.restart_count + 1)
+        record.lifts_timeout = not self._history.has_timeout
         used = self._history.consumed_ids_at(step.after_record_number, unread)
         for request in list(self._history.pending_requests.values()):
-            if request.kind == records.SIGNAL and request.id in used:
+            if isinstance(request, Signal) and request.id in used:
                 await self._writer.refuse(request, "restarted without answering this update")
         try:
             messages.set_record_value(
                 record, [list(step.call.args), step.call.keywords], self._conf.task_serializer
             )
-            versions = plain_values.pass_form_on(self._history, self._writer.stamp(record))
+            self._writer.stamp(record)
+            versions = plain_values.pass_form_on(self._history, record)
             await self._writer.write(self._history.with_consumed_ids(record, used), *versions)
         except UNSTORABLE_ERRORS as error:
             await self._record_unsendable(step, error)
@@ -434,9 +451,8 @@ class StepExecutor:
     # Steps that wait for a timer, a signal, a task or a child workflow
 
     async def _record_begun(self, step: Step) -> None:
-        record = self._make_record(records.STEP_STARTED, step)
-        if step.call is not None and self._scheduler.is_cancellable(step):
-            record.reason = records.CANCELLABLE
+        record = self._make_record(StepStarted, step)
+        record.is_cancellable = step.call is not None and self._scheduler.is_cancellable(step)
         if step.kind == "workflow":
             record.child = await self._chosen_run_id(step)
         seconds = step.seconds if step.call is None else step.options.overall_timeout_s
@@ -447,19 +463,19 @@ class StepExecutor:
     async def _set_timer(self, step: Step) -> None:
         record = self._sent_record(step)
         record.due_ms = step.retry_at_ms if step.begun_record is None else step.begun_record.due_ms
-        timer = Record(records.TIMER, place=step.step_id, epoch=self._writer.epoch)
+        timer = Timer(step_id=step.step_id, epoch=self._writer.epoch)
         await self._writer.wake_at(timer, record.due_ms)
         await self._writer.write(record)
 
     async def _record_closed(self, step: Step) -> None:
         await self._stop_work(step)
-        record = self._make_record(records.STEP_CLOSED, step)
-        record.step = records.CANCEL if step.is_cancelled else records.SIGNAL
+        record = self._make_record(StepClosed, step)
+        record.is_cancelled = step.is_cancelled
         record.after = step.closing_record_number
         await self._writer.write(record)
 
     async def _record_timeout(self, step: Step) -> None:
-        await self._writer.write(self._make_record(records.STEP_DONE, step))
+        await self._writer.write(self._make_record(StepDone, step))
 
     async def _stop_work(self, step: Step) -> None:
         if step.begun_record is not None:
@@ -529,7 +545,7 @@ class StepExecutor:
             begun = step.begun_record
             run_id = begun.child if begun else await self._chosen_run_id(step)
             if step.step_id in self._history.reopened_children:
-                await self._reopen_child(records.history_queue_name(step.name, run_id or key), key)
+                await self._reopen_child(names.history_queue_name(step.name, run_id or key), key)
             arguments = call.args, call.keywords
             await self._writer.send(
                 call.func.start_message(
@@ -556,8 +572,8 @@ class StepExecutor:
 
     async def _reopen_child(self, child: str, key: str) -> None:
         """Continue a child. If it has expired, fail, because a new one would repeat its steps."""
-        id_ = f"{key}/{records.REOPEN}/{self._history.reopen_count}"
-        reopen = Record(records.REOPEN, id_, request=records.child_cancel_id(key))
+        id_ = f"{key}/reopen/{self._history.reopen_count}"
+        reopen = Reopen(id_, cancel_id=names.child_cancel_id(key))
         await self._send_record(child, reopen)
 
     def _task_message(self, step: Step) -> OutgoingMessage:
@@ -579,7 +595,7 @@ class StepExecutor:
         )
         assert outgoing.properties.headers is not None
         assert self._history.start is not None
-        outgoing.properties.headers[progress.KEY_HEADER] = records.progress_key(
+        outgoing.properties.headers[progress.KEY_HEADER] = names.progress_key(
             self._history.start.id
         )
         key = self._key(step)
@@ -595,7 +611,7 @@ class StepExecutor:
     async def _send_signal(self, step: Step) -> None:
         assert step.call is not None
         run: Run[Any] = cast("Any", step.call.func).__self__
-        record = run._make_record(records.SIGNAL, *step.call.args)
+        record = run._make_record(Signal, *step.call.args)
         record.id = self._key(step)
         await self._writer.run_operation(run._address.locate)
         await self._send_record(run._history_queue, record)
@@ -611,9 +627,12 @@ class StepExecutor:
             return self._history.step_key(step.step_id)
         return self._history.keys.named(step.key_name)
 
-    def _make_record(self, kind: str, step: Step) -> Record:
-        record = Record(
-            kind, place=step.step_id, name=step.name, step=step.kind, after=step.after_record_number
+    def _make_record(self, record_type: type[S], step: Step) -> S:
+        record = record_type(
+            step_id=step.step_id,
+            name=step.name,
+            step_kind=step.kind,
+            after=step.after_record_number,
         )
         if step.step_id not in self._history.steps:  # only a step's first record needs these
             record.qualname = step.qualname
@@ -621,33 +640,40 @@ class StepExecutor:
             record.arguments = outline
             record.values = "" if whole == outline else whole
             record.non_defaults = "" if without_defaults == whole else without_defaults
-            record.key = "" if step.key_name == step.step_id else step.key_name
+            record.key_name = "" if step.key_name == step.step_id else step.key_name
             record.child = step.options.run_id
             record.borrowed_keys = step.borrowed_keys
         return record
 
-    def _sent_record(self, step: Step) -> Record:
-        record = self._make_record(records.STEP_SENT, step)
+    def _sent_record(self, step: Step) -> StepSent:
+        record = self._make_record(StepSent, step)
         if step.kind == "task":
             task = self._writer.app.tasks.find(step.name)
             acks_late = task is not None and resolve_option(task, "acks_late", self._conf)
-            record.reason = records.ACKS_LATE if acks_late else records.OTHER_TASK
+            record.acks_late = bool(acks_late)
         return record
 
     async def record_result(self, step: Step, meta: TaskMeta, retry_at_ms: int = 0) -> None:
         """Record the result of a step, or of an attempt that is followed by another."""
-        kind = records.STEP_DONE if meta.status == states.SUCCESS else records.STEP_FAILED
-        record = self._make_record(records.ATTEMPT_FAILED if retry_at_ms else kind, step)
-        record.due_ms = retry_at_ms
-        if kind == records.STEP_FAILED and meta.result["exc_type"] == Cancelled.__name__:
-            record.reason = records.CANCEL
-        elif kind == records.STEP_FAILED and step.kind == "function" and step.call is not None:
-            record.reason = "" if calls.accepts_arguments(step.call) else records.NOT_CALLED
+        record: StepRecord
+        if meta.status == states.SUCCESS:
+            record = self._make_record(StepDone, step)
+        else:
+            record = self._error_record(step, meta, retry_at_ms)
         messages.set_record_value(record, meta.to_wire(), self._conf.result_serializer)
-        if kind == records.STEP_DONE and step.kind == "function":
+        if isinstance(record, StepDone) and step.kind == "function":
             await self._write_result(record)
         else:
             await self._writer.write(record)
+
+    def _error_record(self, step: Step, meta: TaskMeta, retry_at_ms: int) -> StepError:
+        record: StepError = self._make_record(AttemptFailed if retry_at_ms else StepFailed, step)
+        record.due_ms = retry_at_ms
+        if meta.result["exc_type"] == Cancelled.__name__:
+            record.is_cancelled = True
+        elif step.kind == "function" and step.call is not None:
+            record.has_wrong_arguments = not calls.accepts_arguments(step.call)
+        return record
 
     async def _record_failure(self, step: Step, error: BaseException, retry_at_ms: int = 0) -> None:
         try:
@@ -660,5 +686,5 @@ class StepExecutor:
             kwargs = step.call.keywords if step.call else {}
             request = message.Request(step.name, self._key(step), args, kwargs)
             request.retries = step.failed_attempts
-            name, run_id = records.split_history_queue_name(self._writer.run)
+            name, run_id = names.split_history_queue_name(self._writer.run)
             await self._report_failure(request, f"step {step.step_id} of {name}[{run_id}]", error)

@@ -6,29 +6,29 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator
 from itertools import count
 
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Signal
 
 
 class UnreadSignals:
     """Keeps signals by their names, and in the order in which they were stored."""
 
     def __init__(self) -> None:
-        self._by_name: dict[str, deque[tuple[Record, object]]] = {}
-        self._numbers: OrderedDict[Record, int] = OrderedDict()
+        self._by_name: dict[str, deque[tuple[Signal, object]]] = {}
+        self._numbers: OrderedDict[Signal, int] = OrderedDict()
         self._counter = count()
 
     def __len__(self) -> int:
         return len(self._numbers)
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[Signal]:
         return iter(self._numbers)
 
-    def add(self, record: Record, payload: object) -> None:
+    def add(self, record: Signal, payload: object) -> None:
         """Keep a signal."""
         self._by_name.setdefault(record.name, deque()).append((record, payload))
         self._numbers[record] = next(self._counter)
 
-    def pop(self, name: str) -> tuple[Record, object]:
+    def pop(self, name: str) -> tuple[Signal, object]:
         """Remove the oldest signal of this name, and return it with its payload."""
         record, payload = self._by_name[name].popleft()
         del self._numbers[record]

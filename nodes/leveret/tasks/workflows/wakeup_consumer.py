@@ -12,8 +12,9 @@ import trio
 from leveret.amqp.errors import IN_EXCLUSIVE_USE
 from leveret.client import AccessRefused, ClientError, Message, NotFound
 from leveret.client.errors import is_transient
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Query, Record, Start, Timer, UnknownRecord
 from leveret.task_protocol.work_reports import RunningWork
 from leveret.tasks.endpoint.async_transport import AsyncTransport, is_closed
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -182,8 +183,8 @@ class WakeupConsumer:
                     await deliveries.hand_to(self._on_wakeup)
 
     async def _declare_listing_exchanges(self) -> None:
-        for state in records.LISTED_STATES:
-            name = records.listing_exchange_name(self._workflow.name, state)
+        for state in run_states.LISTED_STATES:
+            name = names.listing_exchange_name(self._workflow.name, state)
             await self._transport.channel.declare_exchange(name, "fanout", internal=True)
 
     async def _cancel_when_stopped(self, scope: trio.CancelScope) -> None:
@@ -202,17 +203,17 @@ class WakeupConsumer:
         try:
             wakeup = DeliveredRecord.from_message(message)
         except Exception:  # noqa: BLE001 - anybody may write anything into a queue
-            wakeup = DeliveredRecord(records.Record(""), message)
+            wakeup = DeliveredRecord(UnknownRecord(), message)
         record = wakeup.record
         run = record.run
-        early_ms = record.due_ms - messages.now_ms()
-        if not run.startswith(f"{self.queue.name}/") or len(run.encode()) > records.NAME_BYTES_MAX:
+        early_ms = record.due_ms - messages.now_ms() if type(record) is Timer else 0
+        if not run.startswith(f"{self.queue.name}/") or len(run.encode()) > names.NAME_BYTES_MAX:
             log.warning(
                 "dropped a message from queue %s, because it does not belong to any workflow run",
                 self.queue.name,
             )
             self._nursery.start_soon(wakeup.ack)
-        elif record.kind == records.TIMER and early_ms > 0:  # the broker's clock is ahead
+        elif early_ms > 0:  # the broker's clock is ahead
             self._nursery.start_soon(self._postpone, wakeup, early_ms)
         elif run in self._wakeups:
             self._wakeups[run].append(wakeup)
@@ -329,7 +330,7 @@ class WakeupConsumer:
         self,
         wakeups: list[DeliveredRecord],
         chosen: list[DeliveredRecord],
-        delay_ms: Callable[[records.Record], int | None],
+        delay_ms: Callable[[Record], int | None],
         ack: _Ack = DeliveredRecord.ack,
     ) -> None:
         """Acknowledge the `chosen` wake-up messages.
@@ -362,25 +363,25 @@ class WakeupConsumer:
                 return
 
 
-def _repeat_delay_ms(activation: WorkflowActivation, wakeup: records.Record) -> int | None:
+def _repeat_delay_ms(activation: WorkflowActivation, wakeup: Record) -> int | None:
     """Return the delay after which a handled wake-up must come again, or None."""
     # While the wake-up of its start is delayed, a run holds up the later runs of its key.
-    if wakeup.ordered_group and (delay_ms := activation.key_check_delay_ms) is not None:
-        wakeup.after = 1
-        return delay_ms
+    if isinstance(wakeup, Start) and wakeup.ordered_group:
+        delay_ms = activation.key_check_delay_ms
+        if delay_ms is not None:
+            wakeup.has_begun = True
+            return delay_ms
     return _missing_record_delay_ms(activation.reader.history, wakeup)
 
 
-def _missing_record_delay_ms(history: History, wakeup: records.Record) -> int | None:
+def _missing_record_delay_ms(history: History, wakeup: Record) -> int | None:
     """Return the delay before checking again for a wake-up's missing history record.
 
     Return None if the record has arrived, or if all retries are used up.
     """
     # Retry a query only briefly, because its record may be missing only because another worker
     # answered and deleted it.
-    waits = (
-        MISSING_RECORD_DELAYS_MS[:3] if wakeup.kind == records.QUERY else MISSING_RECORD_DELAYS_MS
-    )
+    waits = MISSING_RECORD_DELAYS_MS[:3] if isinstance(wakeup, Query) else MISSING_RECORD_DELAYS_MS
     if not wakeup.id or history.has_record(wakeup.id) or not 0 <= wakeup.tries < len(waits):
         return None
     wakeup.tries += 1

@@ -28,9 +28,17 @@ from leveret.client.loops import current_loop
 from leveret.client.round_trips import refuse_changes
 from leveret.client.tracing import traceparent
 from leveret.client.type_tags import read_header
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, records, run_states
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import (
+    Cancel,
+    Input,
+    Query,
+    Record,
+    Signal,
+    Start,
+    Watch,
+)
 from leveret.task_protocol.ids import id_text, is_generated_id, new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.destinations import destination_for
@@ -83,6 +91,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+AnyRecord = TypeVar("AnyRecord", bound=Record)
 F = TypeVar("F", bound=MessageToSignal)
 ANSWER_TIMEOUT_S: Final = 30.0
 CLOCK_SKEW_MARGIN_MS: Final = 60_000
@@ -292,11 +301,11 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         # This also refuses wrong arguments. A worker can't tell them from a changed class, and
         # would pause the run.
         args, kwargs = convert_arguments(self.function, (None, *arguments[0]), arguments[1])
-        start = Record(records.START, start_id, reply_to=reply_to, traceparent=traceparent())
+        start = Start(start_id, reply_to=reply_to, traceparent=traceparent())
         start.format = record_format or records.RECORD_FORMAT
         start.tenant = tenant
         if self.timeout_s is not None:
-            start.due_ms = messages.now_ms() + round(self.timeout_s * 1000)
+            start.deadline_ms = messages.now_ms() + round(self.timeout_s * 1000)
         messages.set_record_value(
             start, [list(arguments[0]), arguments[1]], self.app.conf.task_serializer
         )
@@ -307,7 +316,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             sent_call = (None, *arguments[0]), arguments[1]
             arrived_call = (None, *arrived[0]), arrived[1]
             check_arrival(self.function, sent_call, arrived_call)
-        run = records.checked_history_queue_name(self.name, run_id)
+        run = names.checked_history_queue_name(self.name, run_id)
         headers: dict[str, Any] = {}
         if self.fair_by or self.ordered_by:
             key_option = self.fair_by or self.ordered_by
@@ -411,7 +420,7 @@ class Run(Generic[T]):
         """Wait for the end of the run. Return its value, or raise its exception."""
         deadline = self._start_deadline(timeout)
         answer = self._result
-        watch = self._make_record(records.WATCH)
+        watch = self._with_value(Watch(new_id()), None)
         if answer is None:
             stored = deadline.run(partial(self._look_up, self._read_with_end, deadline, math.inf))
             if stored and (end := decode_end(stored, self._app.conf)):
@@ -430,7 +439,7 @@ class Run(Generic[T]):
 
     async def _await_result(self) -> T:
         answer = self._result
-        watch = self._make_record(records.WATCH)
+        watch = self._with_value(Watch(new_id()), None)
         if answer is None:
             stored = await self._look_up_async(self._read_with_end, math.inf)
             if stored and (end := decode_end(stored, self._app.conf)):
@@ -456,13 +465,13 @@ class Run(Generic[T]):
     async def _read_with_end(self, channel: OperationChannel) -> StoredState | None:
         return await read_state(self._history_queue, channel, with_end=True)
 
-    def _remember_watch(self, stored: StoredState | None, watch: Record) -> None:
+    def _remember_watch(self, stored: StoredState | None, watch: Watch) -> None:
         if stored is not None and stored.start_id:
             self._workflow._sent_records.add_watch(self._history_queue, stored.start_id, watch)
 
-    def _pending_answer(self, stored: StoredState | None, watch: Record) -> AsyncResult[Any] | None:
+    def _pending_answer(self, stored: StoredState | None, watch: Watch) -> AsyncResult[Any] | None:
         """Return the answer to an earlier watch, because a new one costs a worker a replay."""
-        if stored is None or stored.status != records.STATE_RUNNING:
+        if stored is None or stored.status != run_states.RUNNING:
             return None
         sent = self._workflow._sent_records.find_watch(
             self._history_queue, stored.start_id, watch.due_ms
@@ -488,9 +497,9 @@ class Run(Generic[T]):
     def _to_update(self, meta: TaskMeta) -> Update:
         result = self._answer(self.id)
         info = result._decode(meta)
-        return Update(meta.status, self._typed(info) if meta.status == records.SUCCESS else info)
+        return Update(meta.status, self._typed(info) if meta.status == run_states.SUCCESS else info)
 
-    def _waiter(self, answer: AsyncResult[Any], watch: Record) -> ResultWaiter:
+    def _waiter(self, answer: AsyncResult[Any], watch: Watch) -> ResultWaiter:
         watch.id = answer.id
         answer._keeps_tags = True
         return ResultWaiter(
@@ -507,11 +516,11 @@ class Run(Generic[T]):
         Raises:
             RunEnded: the run has already ended.
         """
-        self._send_input(self._make_record(records.SIGNAL, name, payload), payload)
+        self._send_input(self._make_record(Signal, name, payload), payload)
 
     async def signal_async(self, name: str, payload: object = True) -> None:  # noqa: FBT002 - any value
         """Send a signal to the run from trio or asyncio code."""
-        await self._send_async(self._make_record(records.SIGNAL, name, payload), payload)
+        await self._send_async(self._make_record(Signal, name, payload), payload)
 
     def update(
         self,
@@ -522,7 +531,7 @@ class Run(Generic[T]):
         as_type: object = Any,
     ) -> Any:
         """Send a signal, and return the run's answer to it, converted to `as_type`."""
-        record = self._make_record(records.SIGNAL, name, payload)
+        record = self._make_record(Signal, name, payload)
         return convert_to(self._request(record, self._start_deadline(timeout)), as_type)
 
     async def update_async(
@@ -533,19 +542,19 @@ class Run(Generic[T]):
         as_type: object = Any,
     ) -> Any:
         """Send an update from trio or asyncio code, and return the run's reply."""
-        answer = await self._request_async(self._make_record(records.SIGNAL, name, payload))
+        answer = await self._request_async(self._make_record(Signal, name, payload))
         return convert_to(answer, as_type)
 
     def query(
         self, name: str, *args: object, timeout: float = ANSWER_TIMEOUT_S, as_type: object = Any
     ) -> Any:
         """Call a function that the run has marked with `@flow.query`, and return its value."""
-        record = self._make_record(records.QUERY, name, list(args))
+        record = self._make_record(Query, name, list(args))
         return convert_to(self._request(record, self._start_deadline(timeout)), as_type)
 
     async def query_async(self, name: str, *args: object, as_type: object = Any) -> Any:
         """Call one of the run's query functions from trio or asyncio code, and return its value."""
-        answer = await self._request_async(self._make_record(records.QUERY, name, list(args)))
+        answer = await self._request_async(self._make_record(Query, name, list(args)))
         return convert_to(answer, as_type)
 
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
@@ -553,7 +562,7 @@ class Run(Generic[T]):
         deadline = self._start_deadline(timeout)
         stored = deadline.run(partial(self._look_up, self._read_state, deadline))
         if stored is None:
-            return str(self._request(self._make_record(records.QUERY, "", []), deadline))
+            return str(self._request(self._make_record(Query, "", []), deadline))
         wait_s = self._take_input_wait_s(stored)
         ask = partial(
             self._app._transports.for_thread().run_operation,
@@ -581,7 +590,7 @@ class Run(Generic[T]):
 
     def _take_input_wait_s(self, stored: StoredState) -> float:
         """Return how long to wait for the effect of the run's latest signal or cancel."""
-        if stored.status in records.ENDED_STATES or not self._app.has_results:
+        if stored.status in run_states.ENDED_STATES or not self._app.has_results:
             return 0
         return self._workflow._sent_records.take_input_wait_s(self._history_queue, stored)
 
@@ -592,21 +601,18 @@ class Run(Generic[T]):
             seconds of clean-up.
         terminate: interrupt those calls, also in child runs, as `revoke(terminate=True)` does.
         """
-        self._send_input(self._cancel_record(force=force, terminate=terminate))
+        self._send_input(Cancel(new_id(), is_forced=force, terminates=terminate))
 
     async def cancel_async(self, *, force: bool = False, terminate: bool = False) -> None:
         """Cancel the run from trio or asyncio code, by raising `Cancelled` in it."""
-        await self._send_async(self._cancel_record(force=force, terminate=terminate))
+        await self._send_async(Cancel(new_id(), is_forced=force, terminates=terminate))
 
-    def _cancel_record(self, *, force: bool, terminate: bool) -> Record:
-        record = records.cancel_record(is_forced=force, terminates=terminate)
-        record.id = new_id()
-        return record
-
-    def _make_record(self, kind: str, name: str = "", value: object = None) -> Record:
+    def _make_record(self, record_type: type[Signal | Query], name: str, value: object) -> Record:
         if not isinstance(name, str):
             raise TypeError(f"the name of a signal or a query must be a string, not {name!r}")
-        record = Record(kind, new_id(), name=name)
+        return self._with_value(record_type(new_id(), name=name), value)
+
+    def _with_value(self, record: AnyRecord, value: object) -> AnyRecord:
         messages.set_record_value(record, value, self._app.conf.task_serializer)
         refuse_changes(read_header(record.types, record.body))
         return record
@@ -619,8 +625,9 @@ class Run(Generic[T]):
     ) -> None:
         """Send a record. A signal or a cancel changes the run, so it must not be repeated."""
         send = partial(self._send, record, deadline)
-        if record.kind in {records.SIGNAL, records.CANCEL}:
-            name = f"{record.kind} {self._workflow.name} {record.name}"
+        if isinstance(record, Input):
+            detail = record.name if isinstance(record, Signal) else record.label
+            name = f"{record.kind} {self._workflow.name} {detail}"
             destination = destination_for(self._app)
             destination.send_once(name, (self.id, payload), send, lambda _: None, lambda _: None)
         else:
@@ -630,9 +637,9 @@ class Run(Generic[T]):
         self._look_up(partial(self._check_receiver, record), deadline)
         deadline.check_caller()
         self._app._sender.send(self._batch_for_record(record))
-        if record.kind in {records.SIGNAL, records.CANCEL}:
+        if isinstance(record, Input):
             self._workflow._sent_records.add_input(self._history_queue)
-        if record.kind == records.CANCEL:
+        if isinstance(record, Cancel):
             with suppress(OperationalError):  # the cancel is stored, so a worker revokes them
                 self._app._transports.for_thread().run_operation(
                     partial(revoke_steps, self._history_queue)
@@ -646,9 +653,9 @@ class Run(Generic[T]):
     async def _send_from_loop(self, record: Record) -> None:
         await self._look_up_async(partial(self._check_receiver, record))
         await self._app._sender.send_async(self._batch_for_record(record))
-        if record.kind in {records.SIGNAL, records.CANCEL}:
+        if isinstance(record, Input):
             self._workflow._sent_records.add_input(self._history_queue)
-        if record.kind == records.CANCEL:
+        if isinstance(record, Cancel):
             with suppress(OperationalError):
                 await self._app._transports.for_loop().run_operation_async(
                     partial(revoke_steps, self._history_queue)

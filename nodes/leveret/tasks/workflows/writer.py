@@ -18,9 +18,16 @@ from leveret.client import (
     Ownership,
     Properties,
 )
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, records, wire
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import (
+    Cancel,
+    Leftover,
+    Record,
+    Start,
+    StepRecord,
+    Wakeup,
+)
 from leveret.task_protocol.lifetimes import keep_header
 from leveret.task_protocol.names import (
     RESULT_STREAM,
@@ -139,28 +146,28 @@ class RunWriter:
         """Append a record without owner or epoch, which would restart the count of crashes."""
         await publish_confirmed(self._transport, messages.history_message(record, self.run))
 
-    def stamp(self, record: Record) -> Record:
+    def stamp(self, record: Record) -> None:
         """Fill in the fields that say when, and by which code, a record was written."""
         if not record.at_ms:
             record.at_ms = messages.now_ms()
             record.epoch = self.epoch
             record.format = records.RECORD_FORMAT
             record.versions = self.versions
-        return record
 
     def _properties(self, record: Record) -> Properties:
-        return self.stamp(record).properties(record.at_ms)
+        self.stamp(record)
+        return wire.encode(record, record.at_ms)
 
-    async def wake_at(self, wakeup: Record, due_ms: int) -> None:
+    async def wake_at(self, wakeup: Wakeup, due_ms: int) -> None:
         """Publish a wake-up message that the broker delivers at `due_ms`."""
         wakeup.due_ms = due_ms
-        wakeup.request = self.start_id
+        wakeup.start_id = self.start_id
         message = messages.wakeup_message(wakeup, self.run, due_ms - messages.now_ms())
         await publish_confirmed(self._transport, message)
 
     def leftover_message(self, revoked_key: str = "") -> OutgoingMessage:
         """Return a wake-up that makes a node clean up the streams once the run is deleted."""
-        leftover = Record(records.LEFTOVER, key=revoked_key, request=self.start_id)
+        leftover = Leftover(revoked_key=revoked_key, start_id=self.start_id)
         return messages.wakeup_message(leftover, self.run, WAIT_MAX_S * 1000)
 
     async def run_operation(self, operation: Operation[T]) -> T:
@@ -168,18 +175,22 @@ class RunWriter:
         return await self._transport.run_operation(operation)
 
     async def stop_work(
-        self, history: History, step: Record, *, is_forced: bool = False, terminate: bool = False
+        self,
+        history: History,
+        step: StepRecord,
+        *,
+        is_forced: bool = False,
+        terminate: bool = False,
     ) -> None:
         """Revoke the task, or cancel the child workflow, of the step that has this first record."""
-        key = history.keys.named(step.key or step.place)
-        if step.step == "task":
+        key = history.keys.named(step.key_name or step.step_id)
+        if step.step_kind == "task":
             if (revocation_id := history.keys.revocation_id(key)) != key:
                 await self._revoke(revocation_id, terminate=False)
             await self._revoke(key, terminate=terminate)
-        elif step.step == "workflow":
-            cancel = records.cancel_record(is_forced=is_forced, terminates=terminate)
-            cancel.id = records.child_cancel_id(key, cancel.name + cancel.reason)
-            child = records.history_queue_name(step.name, step.child or key)
+        elif step.step_kind == "workflow":
+            cancel = Cancel.for_child(key, is_forced=is_forced, terminates=terminate)
+            child = names.history_queue_name(step.name, step.child or key)
             await self.send(messages.history_and_wakeup_message(cancel, child))
 
     async def _revoke(self, key: str, *, terminate: bool) -> None:
@@ -236,7 +247,7 @@ class RunWriter:
 
     async def refuse(self, request: Record, reason: str) -> None:
         """Reply to a request with a `NoAnswer` error that gives `reason`."""
-        workflow, id_ = records.split_history_queue_name(self.run)
+        workflow, id_ = names.split_history_queue_name(self.run)
         await self.reply(request, NoAnswer(f"run {id_} of {workflow} {reason}"))
 
     def reply_directly(self, start: DeliveredRecord, meta: TaskMeta) -> None:
@@ -258,17 +269,15 @@ class RunWriter:
         return messages.convert_result_for_destination(result, request.id, meta.status)
 
     def _result_message(self, request: Record, meta: TaskMeta) -> OutgoingMessage:
-        headers: dict[str, object] = {
-            TASK_NAME_HEADER: records.split_history_queue_name(self.run)[0]
-        }
+        headers: dict[str, object] = {TASK_NAME_HEADER: names.split_history_queue_name(self.run)[0]}
         if request.reply_to == RESULT_STREAM:
             headers |= keep_header(self.app.conf.result_expires)
-        if request.kind != records.START:
+        if not isinstance(request, Start):
             headers[NOT_A_TASK_HEADER] = True
         return state_message(
             TaskMeta(request.id, meta.status, meta.result, meta.traceback),
             request.reply_to or "",
-            request.request or request.id,
+            request.correlation_id or request.id,
             self.app.conf.result_serializer,
             run_headers=headers,
         )

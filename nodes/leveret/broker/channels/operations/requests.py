@@ -38,7 +38,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import Entity, Queue
 from leveret.common.backoff import doubled
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 
 from .names import lookup_queue, no_queue_error, owns_queue
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from leveret.amqp.system_queues import SystemKind
 from leveret.catalog.model import CatalogModel, Queue
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.task_protocol.names import (
     CHORD_STREAM,
@@ -30,7 +30,7 @@ _WORKFLOW_ARGUMENTS: Final = {"x-queue-type": "classic"}
 _LOCK_EXCHANGE: Final = KEY_QUEUE_PREFIX
 _CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
 _RETAINED_PREFIX: Final = "mqtt-retained-"
-PREFIXES: Final = (_RETAINED_PREFIX, records.QUEUE_PREFIX, "celery.", "processor.")
+PREFIXES: Final = (_RETAINED_PREFIX, names.QUEUE_PREFIX, "celery.", "processor.")
 """No other name suggests a kind."""
 
 _DeclaredKind = Callable[[Queue], SystemKind | None]
@@ -38,10 +38,10 @@ _DeclaredKind = Callable[[Queue], SystemKind | None]
 
 def guess_kind(name: str, arguments: Mapping[str, object]) -> SystemKind | None:
     """Return the kind that a declaration suggests."""
-    if name.startswith(records.QUEUE_PREFIX):
+    if name.startswith(names.QUEUE_PREFIX):
         if arguments != _WORKFLOW_ARGUMENTS:
             return None
-        return "history" if records.is_history_queue(name) else "timers"
+        return "history" if names.is_history_queue(name) else "timers"
     if name == f"processor.{arguments.get('x-processor')}.plan":
         return "plan"
     if name.startswith(_RETAINED_PREFIX):
@@ -83,9 +83,9 @@ def examine(
     if guess in {"history", "timers"}:
         # A workflow is genuine if it has both kinds of queues, or a worker has declared its
         # exchanges.
-        workflow = records.split_history_queue_name(queue.name)[0]
-        timers = model.queue(queue.vhost, records.wakeup_queue_name(workflow))
-        paused = records.listing_exchange_name(workflow, records.STATE_PAUSED)
+        workflow = names.split_history_queue_name(queue.name)[0]
+        timers = model.queue(queue.vhost, names.wakeup_queue_name(workflow))
+        paused = names.listing_exchange_name(workflow, run_states.PAUSED)
         has_both = guess == "history" and timers is not None and declared_kind(timers)
         if not has_both and model.exchange(queue.vhost, paused) is None:
             return []

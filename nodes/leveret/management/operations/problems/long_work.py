@@ -9,7 +9,7 @@ from typing import Final
 from leveret.actors import paced
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import Problem
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.task_protocol.names import LEASE_EXCHANGE
 from leveret.task_protocol.work_reports import (
     BOTTLENECKS,
@@ -66,12 +66,12 @@ def _hanging_problems(context: NodeContext) -> Iterator[Problem]:
             )
             yield Problem(kind, queue, text, remedy, vhost)
         elif kind == UNKNOWN_TASK:
-            names = ", ".join(sorted({f'"{one.name}"' for one in reports})[:EXAMPLES_MAX])
-            text = f'Queue "{queue}" has calls of tasks that none of its workers has: {names}.'
+            examples = ", ".join(sorted({f'"{one.name}"' for one in reports})[:EXAMPLES_MAX])
+            text = f'Queue "{queue}" has calls of tasks that none of its workers has: {examples}.'
             remedy = "Start a worker that imports the task, or correct the task's name or route."
             yield Problem(kind, queue, text, remedy, vhost)
         elif kind == HANGING_STEP:
-            name = records.split_history_queue_name(queue)[0]
+            name = names.split_history_queue_name(queue)[0]
             text = f'Steps of workflow "{name}" may hang. They have shown {silence}: {examples}.'
             remedy = (
                 "Restart the worker to repeat the step, and give the step a `timeout`. If it only "

@@ -20,7 +20,7 @@ from leveret.management.operations.queues.roles import (
     is_ring_buffer,
 )
 from leveret.node.plurals import Count
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX
 from leveret.task_protocol.work_reports import HANGING_AFTER_S
 
@@ -135,7 +135,7 @@ def stall_problems(
         return  # It keeps the latest values for whoever asks.
     group = f"backlog {vhost} {name}" if seen.consumers or seen.held else NO_CONSUMER
     if context.services.system_queues.get(queue.uid) == "timers":
-        name = records.split_history_queue_name(name)[0]
+        name = names.split_history_queue_name(name)[0]
         text = f'Workflow "{name}" {symptom if seen.consumers else "has no worker"}, so runs wait.'
         remedy = "Start a worker whose app defines this workflow."
         yield Problem("waiting_runs", name, text, remedy, vhost, since_ms=since_ms, group=group)

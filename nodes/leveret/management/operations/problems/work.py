@@ -15,7 +15,7 @@ from leveret.management.operations.forwarding.processors import (
 from leveret.management.operations.problem_state import Problem
 from leveret.management.operations.workflows.runs import listed_run_state, run_counts_by_state
 from leveret.processors import PARAMETER_COMPONENT
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, run_states
 
 
 async def link_problems(context: NodeContext) -> list[Problem]:
@@ -79,6 +79,6 @@ def run_problems(context: NodeContext, vhost: str) -> Iterator[Problem]:
 
 def _has_expiring_runs(context: NodeContext, vhost: str, workflow: str) -> bool:
     model = context.catalog.model
-    names = context.problems.expiring_runs.get((vhost, records.wakeup_queue_name(workflow)), ())
-    runs = filter(None, (model.queue(vhost, name) for name in names))
-    return any(listed_run_state(model, run) == records.FAILURE for run in runs)
+    queues = context.problems.expiring_runs.get((vhost, names.wakeup_queue_name(workflow)), ())
+    runs = filter(None, (model.queue(vhost, name) for name in queues))
+    return any(listed_run_state(model, run) == run_states.FAILURE for run in runs)

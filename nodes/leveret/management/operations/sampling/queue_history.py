@@ -22,7 +22,7 @@ from leveret.broker.queues.replicated.balance import (
     Fate,
     encode_removal,
 )
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 
 from .rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
 

@@ -10,6 +10,7 @@ from zlib import crc32
 
 import msgspec
 
+from leveret.amqp import Properties
 from leveret.amqp.delivery import Record
 from leveret.broker.tracing.archive import EventGroup
 from leveret.broker.tracing.fingerprints import (
@@ -18,7 +19,19 @@ from leveret.broker.tracing.fingerprints import (
     full_fingerprint,
     parse_fingerprint,
 )
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, run_states, wire
+from leveret.task_protocol.histories.records import (
+    AttemptFailed,
+    Cancel,
+    Ended,
+    Paused,
+    Restart,
+    Resumed,
+    Signal,
+    Start,
+    StepDone,
+    StepFailed,
+)
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.outcomes import retry_count
 from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER, TIMESTAMP_HEADER
@@ -37,24 +50,24 @@ _STATE_TEXTS: Final = {
     "RETRY": "asked for a retry",
     "SNOOZED": "snoozed",
     "REVOKED": "was revoked",
-    records.CANCELLED: "was cancelled",
+    run_states.CANCELLED: "was cancelled",
 }
-_FINAL_STATES: Final = frozenset({"SUCCESS", "FAILURE", "REVOKED", records.CANCELLED})
+_FINAL_STATES: Final = frozenset({"SUCCESS", "FAILURE", "REVOKED", run_states.CANCELLED})
 STARTED_TEXT: Final = "was started"
 _ROUTE_PREFIX: Final = " with the key "
 _WORKFLOW_TEXTS: Final = {
-    records.START: STARTED_TEXT,
-    records.SIGNAL: "got a signal",
-    records.CANCEL: "was asked to cancel",
-    records.RESTART: "restarted",
-    records.PAUSED: "was paused",
-    records.RESUMED: "was resumed",
-    records.ENDED: "ended",
+    Start.kind: STARTED_TEXT,
+    Signal.kind: "got a signal",
+    Cancel.kind: "was asked to cancel",
+    Restart.kind: "restarted",
+    Paused.kind: "was paused",
+    Resumed.kind: "was resumed",
+    Ended.kind: "ended",
 }
 _RESULT_STATES: Final = {
-    records.STEP_DONE: "SUCCESS",
-    records.STEP_FAILED: "FAILURE",
-    records.ATTEMPT_FAILED: "RETRY",
+    StepDone.kind: "SUCCESS",
+    StepFailed.kind: "FAILURE",
+    AttemptFailed.kind: "RETRY",
 }
 """Maps each kind of workflow history record that holds a result to the matching task state."""
 _TIE_BREAK_ORDER: Final = {
@@ -100,7 +113,7 @@ class TimelineStep(msgspec.Struct, frozen=True, kw_only=True):
 
 def parent_id_of(fingerprint: ParsedFingerprint) -> str:
     """Return the id of the task or workflow that called a task; empty if none did."""
-    is_call = fingerprint.task_id or fingerprint.type == records.START
+    is_call = fingerprint.task_id or fingerprint.type == Start.kind
     if parent_id := fingerprint.header_text("parent_id"):
         return parent_id
     return run_id_of(fingerprint.reply_to) if is_call else ""
@@ -108,7 +121,7 @@ def parent_id_of(fingerprint: ParsedFingerprint) -> str:
 
 def run_id_of(queue: str) -> str:
     """Return the workflow run ID of a history queue, or "" for other queues."""
-    return records.split_history_queue_name(queue)[1] if records.is_history_queue(queue) else ""
+    return names.split_history_queue_name(queue)[1] if names.is_history_queue(queue) else ""
 
 
 def is_step_result(fingerprint: ParsedFingerprint) -> bool:
@@ -139,9 +152,9 @@ def to_timeline_step(
     state = ""
     id_ = fingerprint.task_id or fingerprint.message_id or fingerprint.correlation_id
     task = fingerprint.header_text("task") or fingerprint.header_text("told-task")
-    if group.queue.startswith(records.QUEUE_PREFIX) and "at_ms" in fingerprint.headers:
+    if group.queue.startswith(names.QUEUE_PREFIX) and "at_ms" in fingerprint.headers:
         # Show only a workflow's main events here, because its own page shows the full history.
-        if kind != "published" or not records.is_history_queue(group.queue):
+        if kind != "published" or not names.is_history_queue(group.queue):
             return None
         if is_step_result(fingerprint):
             kind = "state"
@@ -149,10 +162,9 @@ def to_timeline_step(
             id_ = fingerprint.correlation_id
             text = _state_text("The step", fingerprint, state)
         elif fingerprint.type in _WORKFLOW_TEXTS:
-            task, id_ = records.split_history_queue_name(group.queue)
-            state = fingerprint.header_text("name") if fingerprint.type == records.ENDED else ""
-            if state and fingerprint.header_text("step") == records.CANCEL:
-                state = records.CANCELLED
+            task, id_ = names.split_history_queue_name(group.queue)
+            record = wire.decode(Properties(type=fingerprint.type, headers=fingerprint.headers))
+            state = record.state if isinstance(record, Ended) else ""
             kind = "workflow"
             words = _STATE_TEXTS.get(state) or _WORKFLOW_TEXTS[fingerprint.type]
             text = f"The workflow {task} {words}"

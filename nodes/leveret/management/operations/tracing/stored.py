@@ -23,7 +23,7 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.leaders import run_as_leader
 from leveret.management.operations.workflows.history import is_run, read_history_messages
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import StepFailed
 from leveret.task_protocol.histories.timeline import failure_reason
 
 from .steps import TimelineStep, is_step_result, to_timeline_step
@@ -108,9 +108,7 @@ def _stored_step(
 def result_error(result: Record) -> str:
     """Return the error in a task's stored result, or "" if there is none or it isn't JSON."""
     body = result.body_start(1 << 16)
-    error = failure_reason(
-        records.Record(records.STEP_FAILED, content_type="application/json", body=body)
-    )
+    error = failure_reason(StepFailed(content_type="application/json", body=body))
     if not body.startswith(b"{") or error.startswith(("{", "null")):
         return ""
     return error

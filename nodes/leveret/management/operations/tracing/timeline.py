@@ -38,7 +38,7 @@ from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, Option, operation
 from leveret.management.operations.table import SUPERUSER, Principal, current_principal
 from leveret.management.operations.workflows.history import is_run
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report, ResultReader
 from leveret.task_protocol.states import READY_STATES

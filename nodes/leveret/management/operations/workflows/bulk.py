@@ -37,7 +37,7 @@ from leveret.management.operations.operation import (
 )
 from leveret.node.configuration.units import SECONDS
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.timeline import failure_reason
 
@@ -125,7 +125,7 @@ async def run_batch(
     deadline_s = trio.current_time() + BATCH_TIME_LIMIT_S
     async for uid in paced(sorted(remaining)):
         queue = remaining[uid]
-        name, run = records.split_history_queue_name(queue.name)
+        name, run = names.split_history_queue_name(queue.name)
         if (
             text.lower() in run.lower()
             and listed_run_state(model, queue) == state.upper()
@@ -177,7 +177,7 @@ class _RunFilter(NamedTuple):
         failure = find_step_failure(history)
         age_s = (now_ms - last.at_ms) / 1000
         errors = failure_reason(stop) if stop else "", failure.cause.error if failure else ""
-        is_child = history.start and records.is_history_queue(history.start.reply_to or "")
+        is_child = history.start and names.is_history_queue(history.start.reply_to or "")
         return (
             any(self.error in error.lower() for error in errors)
             and (self.newer_than_s is None or age_s <= self.newer_than_s)
@@ -205,7 +205,7 @@ async def _load(context: NodeContext, queue: Queue) -> History:
 async def _discard(context: NodeContext, queue: Queue) -> None:
     if not await may_use_queue(context, queue.vhost, queue.name, "configure"):
         raise OperationError("refused", "you may not delete the run")
-    if (await _load(context, queue)).state != records.FAILURE:  # its listing may lag behind
+    if (await _load(context, queue)).state != run_states.FAILURE:  # its listing may lag behind
         raise OperationError("refused", "the run has been retried")
     delete = DeleteQueue(queue.vhost, queue.name, queue.uid)
     await repeat_through_failover(partial(change_catalog, context, delete))

@@ -27,9 +27,21 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.task_services.workflows.step_revocation import revoke_steps
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import (
+    AcceptArguments,
+    Cancel,
+    Query,
+    Record,
+    Reopen,
+    Resume,
+    Retry,
+    SetAside,
+    Signal,
+    StepFailed,
+    StepRecord,
+)
 from leveret.task_protocol.histories.timeline import Event, failure_reason, timeline
 
 from .history import PREVIEW_BYTES, find_run, load_history, read_history_messages
@@ -102,7 +114,7 @@ async def signal_run(
       leveret ctl signal_run shop.order order-7 approved '{"by": "ada"}'
     """
     queue = await _find_open_run(context, vhost, workflow, run)
-    await send_to_run(context, queue, _make_request_record(records.SIGNAL, name, payload or "true"))
+    await send_to_run(context, queue, _make_request_record(Signal, name, payload or "true"))
     return SendResult(workflow, run)
 
 
@@ -126,7 +138,7 @@ async def update_run(
     """
     queue = await _find_open_run(context, vhost, workflow, run)
     return await _publish_and_wait(
-        context, queue, _make_request_record(records.SIGNAL, name, payload or "true")
+        context, queue, _make_request_record(Signal, name, payload or "true")
     )
 
 
@@ -148,7 +160,7 @@ async def query_run(
     Examples:
       leveret ctl query_run shop.cart cart-7 contents
     """
-    query = _make_request_record(records.QUERY, name, args or "[]")
+    query = _make_request_record(Query, name, args or "[]")
     if not query.body.startswith(b"["):
         raise OperationError("refused", "the arguments of a query must be a JSON list, such as [7]")
     return await _publish_and_wait(context, await find_run(context, vhost, workflow, run), query)
@@ -170,7 +182,7 @@ async def cancel_run(
 ) -> SendResult:
     """Cancel a run. The workflow's code gets the exception Cancelled, and can undo its steps."""
     queue = await _find_open_run(context, vhost, workflow, run)
-    await send_to_run(context, queue, records.cancel_record(is_forced=force, terminates=terminate))
+    await send_to_run(context, queue, Cancel(is_forced=force, terminates=terminate))
     await revoke_steps(context, queue)
     return SendResult(workflow, run)
 
@@ -200,7 +212,7 @@ async def retry_run(
     """
     queue = await find_run(context, vhost, workflow, run)
     history = await load_history(context, queue)
-    if history.state not in {records.FAILURE, records.CANCELLED, records.STATE_PAUSED}:
+    if history.state not in {run_states.FAILURE, run_states.CANCELLED, run_states.PAUSED}:
         raise OperationError(
             "refused",
             f'the workflow run "{run}" cannot be retried, because it is neither failed nor paused',
@@ -235,7 +247,7 @@ def _choose_steps(history: History, run: str, step_id: str) -> tuple[str, list[E
                 remedy="see `leveret ctl show_run`",
             )
         return failure.cause.step, failure.steps
-    failed = [at for at, one in history.results.items() if one.kind == records.STEP_FAILED]
+    failed = [at for at, one in history.results.items() if isinstance(one, StepFailed)]
     step_id = step_id or (failed[-1] if failed else "")
     if step_id not in history.steps:
         problem = (
@@ -264,17 +276,18 @@ async def resume_run(
     """Continue a paused or failed run on the current code, without repeating a completed step."""
     queue = await find_run(context, vhost, workflow, run)
     history = await load_history(context, queue)
-    if history.state == records.FAILURE:
-        sent = [Record(records.REOPEN, epoch=history.epoch)]
+    if history.state == run_states.FAILURE:
+        sent: list[Record] = [Reopen(epoch=history.epoch)]
     elif history.end_record is None:
-        sent = [Record(records.RESUME)]
+        sent = [Resume()]
     else:
         raise OperationError("refused", f'the workflow run "{run}" has already ended')
     if accept_changed_arguments:
-        sent.insert(0, Record(records.ACCEPT_ARGUMENTS, epoch=history.epoch))
+        sent.insert(0, AcceptArguments(epoch=history.epoch))
     await send_to_run(context, queue, *sent)
     failure = find_step_failure(history)
-    keeps_error = failure and history.results[failure.cause.step].reason != records.NOT_CALLED
+    result = history.results[failure.cause.step] if failure else None
+    keeps_error = isinstance(result, StepFailed) and not result.has_wrong_arguments
     return ResumeResult(workflow, run, FAILS_AGAIN if keeps_error else "")
 
 
@@ -296,19 +309,18 @@ async def discard_signal(
     """Resume a failed or paused run without one of its signals. `show_run` shows their IDs."""
     queue = await find_run(context, vhost, workflow, run)
     history = await load_history(context, queue)
-    if history.state not in {records.FAILURE, records.STATE_PAUSED}:
+    if history.state not in {run_states.FAILURE, run_states.PAUSED}:
         raise OperationError("refused", f'the workflow run "{run}" is neither failed nor paused')
-    signals = (event for event in history.events if event.kind == records.SIGNAL)
-    if signal_id not in map(records.signal_key, signals):
+    if signal_id not in (event.key for event in history.events if isinstance(event, Signal)):
         raise OperationError(
             "not_found",
             f'the workflow run "{run}" has no signal with the ID "{signal_id}"',
             remedy="see `leveret ctl show_run`",
         )
-    report = Record(records.SET_ASIDE, key=signal_id, reason=records.DISCARDED, epoch=history.epoch)
+    report = SetAside(signal_key=signal_id, is_discarded=True, epoch=history.epoch)
     report.body = b"an operator has discarded it"
-    kind = records.REOPEN if history.state == records.FAILURE else records.RESUME
-    await send_to_run(context, queue, report, Record(kind, epoch=history.epoch))
+    record_type = Reopen if history.state == run_states.FAILURE else Resume
+    await send_to_run(context, queue, report, record_type(epoch=history.epoch))
     return SendResult(workflow, run)
 
 
@@ -319,12 +331,12 @@ async def _find_open_run(context: NodeContext, vhost: str, workflow: str, run: s
     known = await context.services.read_run_state(queue, GetRunState(queue.name))
     if known is None:
         raise OperationError("unavailable", "the run's history has no leader now; try again")
-    if known.state in records.ENDED_STATES:
+    if known.state in run_states.ENDED_STATES:
         raise OperationError("refused", f'the workflow run "{run}" has already ended')
     return queue
 
 
-def _make_request_record(kind: str, name: str, value: str) -> Record:
+def _make_request_record(record_type: type[Signal | Query], name: str, value: str) -> Record:
     if not 0 < len(name) <= NAME_LENGTH_MAX:
         raise OperationError(
             "refused",
@@ -338,7 +350,7 @@ def _make_request_record(kind: str, name: str, value: str) -> Record:
         raise OperationError(
             "refused", f"the given value is not valid JSON: {error}", remedy=remedy
         ) from None
-    return Record(kind, name=name, content_type="application/json", body=body)
+    return record_type(name=name, content_type="application/json", body=body)
 
 
 async def _publish_and_wait(context: NodeContext, queue: Queue, request: Record) -> RunReply:
@@ -352,8 +364,9 @@ async def _publish_and_wait(context: NodeContext, queue: Queue, request: Record)
             for stored in await read_history_messages(context, queue, first):
                 record = stored.to_record()
                 first = stored.sequence + 1
-                if record.request == request.id and not record.place:
-                    return _decode_reply(record)
+                match record:
+                    case StepRecord(step_id="", request_id=request.id):
+                        return _decode_reply(record)
             await trio.sleep(POLL_INTERVAL_S)
     raise OperationError(
         "timeout",
@@ -364,7 +377,7 @@ async def _publish_and_wait(context: NodeContext, queue: Queue, request: Record)
 
 
 def _decode_reply(record: Record) -> RunReply:
-    if record.kind == records.STEP_FAILED:
+    if isinstance(record, StepFailed):
         raise OperationError("refused", failure_reason(record))
     try:
         return RunReply(msgspec.json.decode(record.body)["result"])
@@ -380,11 +393,11 @@ async def send_to_run(context: NodeContext, queue: Queue, *sent: Record) -> None
     for record in sent:
         record.id = context.random_bytes(16).hex()
         record.run = queue.name
-    wakeups = records.wakeup_queue_name(records.split_history_queue_name(queue.name)[0])
+    wakeups = names.wakeup_queue_name(names.split_history_queue_name(queue.name)[0])
     await publish_records(context, queue.vhost, sent, queue.name, wakeups)
-    is_continued = any(record.kind in records.CONTINUING_KINDS for record in sent)
+    is_continued = any(isinstance(record, Retry | Reopen) for record in sent)
     if is_continued and await _has_expired(context, queue):
-        raise OperationError("not_found", records.describe_missing_run(queue.name))
+        raise OperationError("not_found", names.describe_missing_run(queue.name))
 
 
 async def _has_expired(context: NodeContext, queue: Queue) -> bool:

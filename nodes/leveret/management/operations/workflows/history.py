@@ -20,9 +20,9 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, wire
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Record, Restart, UnknownRecord
 
 if TYPE_CHECKING:
     from leveret.broker.queues.leader.queue_leader import QueueLeader
@@ -44,9 +44,9 @@ class HistoryMessage(msgspec.Struct, frozen=True):
     def to_record(self) -> Record:
         """Decode the message to a history record; a malformed message gives an empty record."""
         try:
-            return Record.from_message(Properties.read(self.header), self.body)
+            return wire.decode(Properties.read(self.header), self.body)
         except AmqpError:
-            return Record("")
+            return UnknownRecord()
 
 
 class _ReadHistoryPage(LeaderAction[list[HistoryMessage]]):
@@ -67,7 +67,7 @@ class _ReadHistoryPage(LeaderAction[list[HistoryMessage]]):
             message = Message(leader.read_record(location))
             one = HistoryMessage(sequence, message.header, message.body_start(PREVIEW_BYTES))
             if message.body_size > PREVIEW_BYTES and (
-                self._full_bodies or one.to_record().kind == records.RESTART
+                self._full_bodies or isinstance(one.to_record(), Restart)
             ):
                 one = HistoryMessage(
                     sequence, message.header, message.body_start(message.body_size)
@@ -102,7 +102,7 @@ async def read_history(
     A run that has expired has no messages.
     """
     model = await read_catalog_requiring(context, vhost=vhost)
-    queue = model.queue(vhost, records.history_queue_name(workflow, run))
+    queue = model.queue(vhost, names.history_queue_name(workflow, run))
     if queue is None or not queue.shard:
         return []
     return await call_queue_leader(context, queue, read_local_history, first=first, is_whole=True)
@@ -112,7 +112,7 @@ def read_local_record(context: NodeContext, queue: Queue, location: Location) ->
     """Read a record from this node's replica. Only a restart record gets its body."""
     message = Message(read_record(context.services.logs.log_for(queue), location))
     record = HistoryMessage(0, message.header, b"").to_record()
-    if record.kind == records.RESTART:
+    if isinstance(record, Restart):
         record.body = bytes(message.body)
     return record
 
@@ -129,7 +129,7 @@ async def find_run(context: NodeContext, vhost: str, workflow: str, run: str) ->
         OperationError: there is no such run.
     """
     model = await read_catalog_requiring(context, vhost=vhost)
-    queue = model.queue(vhost, records.history_queue_name(workflow, run))
+    queue = model.queue(vhost, names.history_queue_name(workflow, run))
     if queue is None or not is_run(context, queue):
         raise OperationError(
             "not_found",

@@ -9,6 +9,7 @@ from leveret.amqp.delivery import encode_record, encode_route
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
+from leveret.task_protocol.histories import wire
 from leveret.task_protocol.histories.records import Record
 
 
@@ -23,7 +24,7 @@ async def publish_records(
     """Like `publish_messages`, for records."""
     now_ms = context.services.now_ms()
     headers = {"x-delay": delay_ms} if delay_ms else {}
-    messages = ((record.properties(now_ms, **headers), record.body) for record in published)
+    messages = ((wire.encode(record, now_ms, **headers), record.body) for record in published)
     await publish_messages(context, vhost, messages, queue, *cc)
 
 

@@ -11,9 +11,9 @@ from leveret.management.operations.access_rules import may_use_queue
 from leveret.management.operations.bulk import repeat_through_failover
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, records, run_states
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Record, Reopen, Retry, Version
 from leveret.task_protocol.histories.timeline import Event, timeline
 from leveret.transport import Format
 
@@ -100,7 +100,7 @@ class RetryPlan:
         self._seen_uids.add(queue.uid)
         if self._has_new_keys:
             return []
-        version = Record(records.VERSION, name=records.KEPT_KEYS_VERSION, epoch=history.epoch)
+        version = Version(name=records.KEPT_KEYS_VERSION, epoch=history.epoch)
         history.add(version)
         return [version]
 
@@ -111,20 +111,20 @@ class RetryPlan:
         async for step in paced(steps):
             is_over = step.step in history.steps and step.step not in history.reopened_children
             if (is_over or step.step in history.results) and len(planned) < RETRIED_STEPS_MAX:
-                retry = Record(records.RETRY, place=step.step, epoch=history.epoch)
+                retry = Retry(step_id=step.step, epoch=history.epoch)
                 if self._has_new_keys:
-                    retry.reason = records.NEW_KEYS
+                    retry.renews_keys = True
                 elif step.kind == "workflow" and step.state != "done":
                     # If it has expired, a child with the same key gives its steps the same keys.
                     child = await self._find_child(queue, step)
                     if not child or await self._add_child(child, step, may_be_undone=may_be_undone):
-                        retry.reason = records.SAME_CHILD
+                        retry.keeps_child = True
                 planned.append(retry)
                 history.add(retry)
         return planned
 
     async def _find_child(self, parent: Queue, step: Event) -> Queue | None:
-        name = records.history_queue_name(step.name, step.child)
+        name = names.history_queue_name(step.name, step.child)
         if not await may_use_queue(self._context, parent.vhost, name, "write"):
             raise RetrySkipped(LACKS_CHILD)
         return self._context.catalog.model.queue(parent.vhost, name)
@@ -134,11 +134,11 @@ class RetryPlan:
         if queue.uid in self._seen_uids:
             return True
         history, _ = await repeat_through_failover(partial(load_history, self._context, queue))
-        cancel_id = records.child_cancel_id(step.key)
-        cancel_ids = {event.id for event in history.events if event.kind == records.CANCEL}
-        is_interrupted = history.state == records.CANCELLED and cancel_ids == {cancel_id}
-        if history.state != records.FAILURE and not is_interrupted:
-            return history.state == records.SUCCESS
+        cancel_id = names.child_cancel_id(step.key)
+        cancel_ids = {event.id for event in history.cancels}
+        is_interrupted = history.state == run_states.CANCELLED and cancel_ids == {cancel_id}
+        if history.state != run_states.FAILURE and not is_interrupted:
+            return history.state == run_states.SUCCESS
         failure = find_interruption(history, cancel_id) or find_step_failure(history)
         undone_cancel_id = cancel_id if is_interrupted else None
         may_be_undone |= failure is not None and failure.has_cleaned_up
@@ -157,6 +157,6 @@ class RetryPlan:
 
 
 def _reopen(history: History, cancel_id: str | None) -> Record:
-    reopen = Record(records.REOPEN, request=cancel_id, epoch="" if cancel_id else history.epoch)
+    reopen = Reopen(cancel_id=cancel_id, epoch="" if cancel_id else history.epoch)
     history.add(reopen)
     return reopen

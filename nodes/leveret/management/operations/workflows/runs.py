@@ -28,8 +28,9 @@ from leveret.management.operations.operation import (
 from leveret.management.operations.queues.leaders import ask_queue_actor
 from leveret.management.operations.rows import format_utc_time
 from leveret.node.plurals import Count, agree
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.histories.progress import StepGroup, Wait, group_steps
+from leveret.task_protocol.histories.records import Ended, Paused
 from leveret.task_protocol.histories.timeline import Event, failure_reason, timeline
 
 from .history import find_run, is_run, load_history, read_history_messages
@@ -42,9 +43,9 @@ RUNS_SEARCHED_MAX: Final = 10_000
 OPEN_STATE: Final = "open"
 RUN_STATES: Final = (
     OPEN_STATE,
-    *(state.lower() for state in (records.STATE_RUNNING, *records.LISTED_STATES)),
+    *(state.lower() for state in (run_states.RUNNING, *run_states.LISTED_STATES)),
 )
-_STATES_WITH_REASON: Final = frozenset({records.STATE_PAUSED, records.FAILURE})
+_STATES_WITH_REASON: Final = frozenset({run_states.PAUSED, run_states.FAILURE})
 RUNS_WITH_REASON_MAX: Final = 100
 """A listing shows why a workflow run is paused or has failed, but only for this many runs. Finding
 the reason is expensive, because the run's history must be read."""
@@ -94,7 +95,7 @@ class RunSummary(msgspec.Struct, kw_only=True):
 
     def set_times(self, started_ms: int | None, ended_ms: int | None, now_ms: int) -> None:
         """Set the times. An open run has no end, even if it ended before a retry."""
-        is_open = self.state in {records.STATE_RUNNING, records.STATE_PAUSED}
+        is_open = self.state in {run_states.RUNNING, run_states.PAUSED}
         self.started_ms = started_ms
         self.ended_ms = None if is_open else ended_ms
         if started_ms and (until_ms := now_ms if is_open else ended_ms):
@@ -130,20 +131,20 @@ async def list_workflows(context: NodeContext, vhost: VhostArgument) -> list[Wor
     model = await read_catalog_requiring(context, vhost=vhost)
     totals = Counter({name: 0 for name, _, _ in run_counts_by_state(model, vhost)})
     totals.update(
-        records.split_history_queue_name(queue.name)[0]
+        names.split_history_queue_name(queue.name)[0]
         for queue in await history_queues(context, vhost, "")
     )
     rows = []
     for name, total in sorted(totals.items()):
         paused, failure, success, cancelled = (
-            len(_runs_in_state(model, vhost, name, one)) for one in records.LISTED_STATES
+            len(_runs_in_state(model, vhost, name, one)) for one in run_states.LISTED_STATES
         )
         rows.append(
             WorkflowInfo(
                 vhost=vhost,
                 workflow=name,
-                queue=records.wakeup_queue_name(name),
-                workers=await _consumer_count(context, vhost, records.wakeup_queue_name(name)),
+                queue=names.wakeup_queue_name(name),
+                workers=await _consumer_count(context, vhost, names.wakeup_queue_name(name)),
                 running=max(total - paused - failure - success - cancelled, 0),
                 paused=paused,
                 failure=failure,
@@ -184,13 +185,11 @@ async def list_runs(
         )
     if count < 0:
         raise OperationError("refused", f"count must be 0 or more, not {count}")
-    wanted = (
-        {records.STATE_RUNNING, records.STATE_PAUSED} if state == OPEN_STATE else {state.upper()}
-    )
+    wanted = {run_states.RUNNING, run_states.PAUSED} if state == OPEN_STATE else {state.upper()}
     model = await read_catalog_requiring(context, vhost=vhost)
     found: list[tuple[Queue, RunSummary]] = []
     async for queue in paced(reversed(await history_queues(context, vhost, workflow or ""))):
-        name, run = records.split_history_queue_name(queue.name)
+        name, run = names.split_history_queue_name(queue.name)
         if text.lower() not in run.lower():
             continue
         listed = listed_run_state(model, queue)
@@ -199,7 +198,7 @@ async def list_runs(
             found.append((queue, row))
             if len(found) == count and not waits_for:
                 break
-    running = [(queue, row) for queue, row in found if row.state == records.STATE_RUNNING]
+    running = [(queue, row) for queue, row in found if row.state == run_states.RUNNING]
     asked = running[-RUNS_SEARCHED_MAX:] if waits_for else running[:RUNS_WITH_REASON_MAX]
     waits = await find_waits(context, [queue.uid for queue, _ in asked])
     for queue, row in asked:
@@ -253,14 +252,14 @@ async def show_run(
     history = await load_history(context, queue)
     events = timeline(history)
     groups = group_steps(events)[:count]
-    names = {(group.kind, group.name) for group in groups}
+    counted = {(group.kind, group.name) for group in groups}
     failed = [
         event
         for event in events
-        if event.state in {"failed", "timed out"} and (event.kind, event.name) in names
+        if event.state in {"failed", "timed out"} and (event.kind, event.name) in counted
     ]
     if grouped:  # The page shows only the counts of these steps, and their failures.
-        events = [event for event in events if (event.kind, event.name) not in names]
+        events = [event for event in events if (event.kind, event.name) not in counted]
     last = history.pause_record if history.end_record is None else history.end_record
     details = RunDetails(
         vhost=vhost,
@@ -270,9 +269,9 @@ async def show_run(
         state=history.state,
         reason=failure_reason(last) if last and history.state in _STATES_WITH_REASON else "",
         warnings=[one.body.decode(errors="replace") for one in history.warnings.values()][:count],
-        workers=await _consumer_count(context, vhost, records.wakeup_queue_name(workflow)),
+        workers=await _consumer_count(context, vhost, names.wakeup_queue_name(workflow)),
         is_in_worker=bool(await _consumer_count(context, vhost, queue.name)),
-        is_stuck=last is not None and last.name == records.STUCK_PAUSE_NAME,
+        is_stuck=isinstance(last, Paused) and last.is_stuck,
         restarts=history.restart_count,
         retries=history.retry_count,
         waits_for=[event for event in events if event.is_open][:count],
@@ -290,29 +289,29 @@ async def show_run(
 def run_counts_by_state(model: CatalogModel, vhost: str) -> Iterator[tuple[str, str, int]]:
     """Yield (workflow, state, number of runs) for each state that the catalog tracks."""
     for exchange in model.exchanges(vhost):
-        if exchange.internal and records.is_history_queue(exchange.name):
-            workflow, state = records.split_history_queue_name(exchange.name)
+        if exchange.internal and names.is_history_queue(exchange.name):
+            workflow, state = names.split_history_queue_name(exchange.name)
             yield workflow, state, len(model.bindings_from(vhost, exchange.name))
 
 
 def _runs_in_state(
     model: CatalogModel, vhost: str, workflow: str, state: str
 ) -> Collection[Binding]:
-    return model.bindings_from(vhost, records.listing_exchange_name(workflow, state))
+    return model.bindings_from(vhost, names.listing_exchange_name(workflow, state))
 
 
 def listed_run_state(model: CatalogModel, queue: Queue) -> str:
     """Return a run's state according to the catalog, without reading its history."""
     for binding in model.bindings_to(queue.vhost, "queue", queue.name):
-        state = records.split_history_queue_name(binding.source)[1].upper()
-        if state in records.LISTED_STATES:
+        state = names.split_history_queue_name(binding.source)[1].upper()
+        if state in run_states.LISTED_STATES:
             return state
-    return records.STATE_RUNNING
+    return run_states.RUNNING
 
 
 async def history_queues(context: NodeContext, vhost: str, workflow: str) -> list[Queue]:
     """Return the history queues of one workflow or of all, oldest first."""
-    prefix = records.history_queue_name(workflow, "") if workflow else records.QUEUE_PREFIX
+    prefix = names.history_queue_name(workflow, "") if workflow else names.QUEUE_PREFIX
     return [
         queue
         async for queue in paced(list(context.catalog.model.queues(vhost)))
@@ -330,10 +329,10 @@ async def _consumer_count(context: NodeContext, vhost: str, name: str) -> int | 
 
 
 async def _read_failure_reason(context: NodeContext, queue: Queue, state: str) -> str:
-    kind = records.PAUSED if state == records.STATE_PAUSED else records.ENDED
+    wanted = Paused if state == run_states.PAUSED else Ended
     for first in (-REASON_TAIL_RECORDS, 1):
         for stored in reversed(await read_history_messages(context, queue, first)):
-            if (record := stored.to_record()).kind == kind:
+            if isinstance(record := stored.to_record(), wanted):
                 return failure_reason(record)
     return ""
 
@@ -394,7 +393,7 @@ def _summary_lines(details: RunDetails) -> list[str]:
             for event in signals[-SIGNAL_IDS_MAX:]
         )
     failed = [event for event in details.events if event.stack]
-    if details.state not in {records.SUCCESS, records.CANCELLED} and failed:
+    if details.state not in {run_states.SUCCESS, run_states.CANCELLED} and failed:
         # Prefer a step's traceback, which shows the cause. The run's own traceback shows only where
         # the step was called.
         lines.append(next((one for one in reversed(failed) if one.step), failed[-1]).stack)

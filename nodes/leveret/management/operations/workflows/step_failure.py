@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import run_states
 from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import StepClosed, StepError, StepFailed
 from leveret.task_protocol.histories.timeline import Event, timeline
 
 
@@ -22,22 +23,20 @@ class StepFailure(NamedTuple):
 
 def find_step_failure(history: History) -> StepFailure | None:
     """Return how a run has failed, or None if it hasn't, or not because of a step."""
-    if history.state != records.FAILURE or history.start is None or history.forced_cancel:
+    if history.state != run_states.FAILURE or history.start is None or history.forced_cancel:
         return None
     *events, end = timeline(history)
     by_id = {event.step: event for event in events}
-    ended = [one for one in history.results.values() if one.kind == records.STEP_FAILED]
+    ended = [one for one in history.results.values() if isinstance(one, StepFailed)]
     cancelled = {
-        one.place
-        for one in ended
-        if one.reason == records.CANCEL or by_id[one.place].state == "cancelled"
+        one.step_id for one in ended if one.is_cancelled or by_id[one.step_id].state == "cancelled"
     }
-    last = next((one for one in reversed(ended) if one.place not in cancelled), None)
+    last = next((one for one in reversed(ended) if one.step_id not in cancelled), None)
     if last is None:
         return None
-    cause = by_id[last.place]
-    began_after = history.steps[last.place].after
-    cancels = {one for one in history.events if one.kind == records.CANCEL}
+    cause = by_id[last.step_id]
+    began_after = history.steps[last.step_id].after
+    cancels = history.cancels
     if any(one.position > began_after for one in cancels if one is not history.late_parent_cancel):
         return None  # a retry would take the cancel back
     starts = [one.after for step_id, one in history.steps.items() if step_id not in cancelled]
@@ -45,25 +44,25 @@ def find_step_failure(history: History) -> StepFailure | None:
     if has_cleaned_up and cause.error.partition(":")[0] not in end.error + end.stack:
         return None  # the run has handled that error, and failed on another
     handled_until = max((start for start in starts if start < last.position), default=0)
-    steps = [by_id[one.place] for one in ended if one.position > handled_until]
+    steps = [by_id[one.step_id] for one in ended if one.position > handled_until]
     return StepFailure(cause, steps, has_cleaned_up)
 
 
 def find_interruption(history: History, cancel_id: str) -> StepFailure | None:
     """Return where its parent's cancel has stopped a child, or None if that didn't end it."""
-    cancels = [one for one in history.events if one.kind == records.CANCEL]
-    if history.state != records.CANCELLED or [one.id for one in cancels] != [cancel_id]:
+    cancels = history.cancels
+    if history.state != run_states.CANCELLED or [one.id for one in cancels] != [cancel_id]:
         return None
     position = cancels[0].position
     stopped = {
-        one.place
+        one.step_id
         for one in history.events
-        if one.position > position and records.CANCEL in {one.reason, one.step}
+        if one.position > position and isinstance(one, StepError | StepClosed) and one.is_cancelled
     }
     failed = {
-        one.place
+        one.step_id
         for one in history.results.values()
-        if one.position > position and one.kind == records.STEP_FAILED
+        if one.position > position and isinstance(one, StepFailed)
     }
     later = {step_id for step_id, one in history.steps.items() if one.after >= position}
     affected = stopped | failed | later

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from leveret.actors import paced
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Ended, Start
 
 from .history import read_local_record
 
@@ -36,8 +36,8 @@ async def local_run_times(context: NodeContext, uids: list[int]) -> list[RunTime
         head = islice(state.live_from(1), RECORDS_READ_MAX)
         tail = list(state.live_from(state.nth_live(max(state.live_count - RECORDS_READ_MAX, 0))))
         times = []
-        for kind, places in ((records.START, head), (records.ENDED, reversed(tail))):
+        for wanted, places in ((Start, head), (Ended, reversed(tail))):
             read = (read_local_record(context, queue, location) for _, location in places)
-            times.append(next((one.at_ms for one in read if one.kind == kind), None))
+            times.append(next((one.at_ms for one in read if isinstance(one, wanted)), None))
         found.append(RunTimes(uid, *times))
     return found

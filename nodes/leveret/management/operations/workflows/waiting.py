@@ -12,8 +12,8 @@ from leveret.catalog.model import Queue
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import FollowedRun, NodeContext
 from leveret.management.operations.operation import operation
-from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.progress import Wait, open_waits
+from leveret.task_protocol.histories.records import Input
 
 from .history import read_local_record
 
@@ -23,7 +23,6 @@ RPC_TIMEOUT_S: Final = 1.5
 KEEP_S: Final = 30.0
 RECORDS_MAX: Final = 50_000
 """How many records a node keeps in memory. A request leaves out the longest runs beyond that."""
-_INPUT_KINDS: Final = frozenset({records.SIGNAL, records.CANCEL})
 
 
 async def find_waits(context: NodeContext, uids: list[int]) -> dict[int, list[Wait]]:
@@ -90,6 +89,6 @@ async def _catch_up(context: NodeContext, queue: Queue, state: QueueState) -> Fo
             break
         record = read_local_record(context, queue, location)
         run.next_sequence = sequence + 1
-        if run.history.add(record) and record.kind in _INPUT_KINDS:
+        if run.history.add(record) and isinstance(record, Input):
             run.input_sequence = sequence
     return run

@@ -24,7 +24,8 @@ from leveret.management.operations.errors import OperationError
 from leveret.management.operations.workflows.history import read_local_record
 from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.storage import StorageError
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, run_states
+from leveret.task_protocol.histories.records import Timer
 
 from .leftovers import Leftovers
 from .lost_expiries import LostExpiries
@@ -42,7 +43,7 @@ RECHECK_DELAY_MIN_S: Final = 4.0
 RECHECK_DELAY_PER_RUN_S: Final = 0.05
 TIMERS_UNCHECKED_MAX: Final = 16
 """An open run is searched for obsolete timers once it has this many, and whenever they double."""
-_SUCCESS_SUFFIX: Final = f"/{records.SUCCESS.lower()}"
+_SUCCESS_SUFFIX: Final = f"/{run_states.SUCCESS.lower()}"
 
 
 class RunCleaner:
@@ -82,7 +83,7 @@ class RunCleaner:
         match event:
             case Created(Queue() as queue):
                 self._add_if_wakeup_queue(queue)
-            case Deleted(Queue() as queue) if records.is_history_queue(queue.name):
+            case Deleted(Queue() as queue) if names.is_history_queue(queue.name):
                 self._context.run_states.pop(queue.uid, None)
                 self._on_run_over(queue.vhost, queue.name, is_deleted=True)
             case Created(Binding() as binding) if binding.source.endswith(_SUCCESS_SUFFIX):
@@ -92,7 +93,7 @@ class RunCleaner:
                 self._has_work.set()
 
     def _add_if_wakeup_queue(self, queue: Queue) -> None:
-        if "/" not in queue.name and queue.name.startswith(records.QUEUE_PREFIX):
+        if "/" not in queue.name and queue.name.startswith(names.QUEUE_PREFIX):
             self._queues.add(queue.uid)
             self._has_work.set()
 
@@ -197,11 +198,11 @@ class _WorkflowCleaner:
                 self.urgent.on_wakeup(wakeup)
                 if (history := model.queue(self._queue.vhost, wakeup.run)) is None:
                     self._to_check[wakeup.run] = None
-                elif wakeup.kind == records.TIMER:
+                elif isinstance(wakeup, Timer):
                     with_timers[history.name] = history
         async for run, history in paced(with_timers.items()):
             limit = self._timer_limits.get(run, TIMERS_UNCHECKED_MAX)
-            has_succeeded = listed_run_state(model, history) == records.SUCCESS
+            has_succeeded = listed_run_state(model, history) == run_states.SUCCESS
             if has_succeeded or len(self.index.find(run)) >= limit:
                 self._to_check[run] = None
 

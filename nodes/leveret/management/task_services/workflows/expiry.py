@@ -21,12 +21,13 @@ from leveret.management.operations.workflows.history import HistoryMessage, load
 from leveret.management.operations.workflows.publishing import publish_records
 from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.management.task_services.revocations.store import catch_up
-from leveret.task_protocol.histories import records, retention
+from leveret.task_protocol.histories import retention, run_states
 from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Expired, Expiry, IdFreed, RenewExpiry, Wakeup
 
 log = logging.getLogger(__name__)
 
-_KEPT_STATES: Final = (records.FAILURE, records.CANCELLED)
+_KEPT_STATES: Final = (run_states.FAILURE, run_states.CANCELLED)
 
 
 @operation(name="node find_obsolete_wakeups")
@@ -42,27 +43,27 @@ async def expire_run(context: NodeContext, uid: int, header: bytes) -> bool:
     """Act on a due expiry, as a worker would. Return False if a worker has the run."""
     queue, history = await _load_current(context, uid)
     expiry = HistoryMessage(0, header, b"").to_record()
-    if not history.is_about_end(expiry):
+    if not (isinstance(expiry, Expiry) and history.is_about_end(expiry)):
         return True
     if context.directory.unacked_count(uid):
         return False
     second = retention.second_expiry(history)
     delay_ms = second.due_ms - context.services.now_ms()
     has_failed = _has_failed(context, queue, history)
-    if has_failed and expiry.reason == retention.UNLESS_FAILED and delay_ms > 0:
+    if has_failed and expiry.rule == retention.UNLESS_FAILED and delay_ms > 0:
         await _send_wakeup(context, queue, second)
-        freed = retention.record_for_end(records.ID_FREED, history)
+        freed = retention.end_notice(IdFreed, history)
         await publish_records(context, queue.vhost, [freed], queue.name)
         return True
-    if history.state != records.SUCCESS and not history.is_expired:
+    if history.state != run_states.SUCCESS and not history.is_expired:
         # The history decides between a resume and this deletion, however long this node stalls.
-        expired = retention.record_for_end(records.EXPIRED, history)
+        expired = retention.end_notice(Expired, history)
         await publish_records(context, queue.vhost, [expired], queue.name)
         _, history = await _load_current(context, uid)
         if not history.is_expired:
             return True
     await change_catalog(context, DeleteQueue(queue.vhost, queue.name, uid))
-    if has_failed and expiry.reason != retention.ALWAYS:
+    if has_failed and expiry.rule != retention.ALWAYS:
         log.warning("the failed workflow run %s has expired, and was deleted", queue.name)
     return True
 
@@ -73,13 +74,14 @@ async def renew_expiry(context: NodeContext, uid: int) -> None:
     queue, history = await _load_current(context, uid)
     if history.start is None or (end := history.end_record) is None:
         return
-    if not end.reason:  # Only a worker knows how long to keep it.
-        await _send_wakeup(context, queue, records.Record(records.RENEW_EXPIRY))
-    elif end.due_ms:
-        await _send_wakeup(context, queue, retention.create_expiry(history, end.reason, end.due_ms))
+    if not end.expiry_rule:  # Only a worker knows how long to keep it.
+        await _send_wakeup(context, queue, RenewExpiry())
+    elif end.expiry_ms:
+        expiry = retention.create_expiry(history, end.expiry_rule, end.expiry_ms)
+        await _send_wakeup(context, queue, expiry)
 
 
-async def _send_wakeup(context: NodeContext, queue: Queue, wakeup: records.Record) -> None:
+async def _send_wakeup(context: NodeContext, queue: Queue, wakeup: Wakeup) -> None:
     wakeup.run = queue.name
     wakeups = queue.name.partition("/")[0]
     delay_ms = max(wakeup.due_ms - context.services.now_ms(), 0)
@@ -89,8 +91,8 @@ async def _send_wakeup(context: NodeContext, queue: Queue, wakeup: records.Recor
 def _has_failed(context: NodeContext, queue: Queue, history: History) -> bool:
     model = context.catalog.model
     if parent := model.queue(queue.vhost, retention.cancelling_parent(history) or ""):
-        return listed_run_state(model, parent) == records.FAILURE
-    return history.state == records.FAILURE
+        return listed_run_state(model, parent) == run_states.FAILURE
+    return history.state == run_states.FAILURE
 
 
 async def is_replaceable_run(context: NodeContext, queue: Queue) -> bool:

@@ -35,8 +35,8 @@ from leveret.management.task_services.revocations.requests import close_revocati
 from leveret.management.task_services.revocations.store import read_newest
 from leveret.task_protocol import results, states
 from leveret.task_protocol.failures import FAILED_KEEP_MS
-from leveret.task_protocol.histories import records, retention
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import names, retention, run_states
+from leveret.task_protocol.histories.records import Expiry, Leftover, Record, Start, Wakeup, Watch
 from leveret.task_protocol.names import RESULT_STREAM
 
 from .expiry import expire_run, find_obsolete_wakeups
@@ -45,7 +45,6 @@ from .wakeup_index import WARNING_MS, WakeupIndex
 T = TypeVar("T")
 STEP_MESSAGES: Final = 250
 CONCURRENT_RUNS_MAX: Final = 16
-_REQUESTS_FOR_RESULT: Final = (records.START, records.WATCH)
 
 
 class _Wakeup(NamedTuple):
@@ -106,14 +105,14 @@ class Leftovers:
         return by_run
 
     async def _check_run(self, history: Queue, wakeups: list[_Wakeup]) -> None:
-        has_succeeded = listed_run_state(self._context.catalog.model, history) == records.SUCCESS
-        is_awaited = any(record.kind in _REQUESTS_FOR_RESULT for record, _ in wakeups)
+        has_succeeded = listed_run_state(self._context.catalog.model, history) == run_states.SUCCESS
+        is_awaited = any(isinstance(record, Start | Watch) for record, _ in wakeups)
         now_ms = self._context.services.now_ms()
         due: list[_Wakeup] = []
         doubtful: list[_Wakeup] = []
         for wakeup in wakeups:
             record, message = wakeup
-            if record.kind == records.EXPIRE and not self._index.due_in_ms(message.sequence):
+            if isinstance(record, Expiry) and not self._index.due_in_ms(message.sequence):
                 wait_ms = _earliest_deletion_ms(record, has_succeeded=has_succeeded) - now_ms
                 if wait_ms > 0:
                     self._index.check_after(message.sequence, wait_ms)
@@ -143,7 +142,7 @@ class Leftovers:
                 is_near = self._index.due_in_ms(wakeup.message.sequence) <= WARNING_MS
                 if is_obsolete:
                     self._obsolete.append(wakeup)
-                elif is_near and wakeup.record.reason == retention.AFTER_FAILURE:
+                elif is_near and retention.is_second_expiry(wakeup.record):
                     self._expiring.add(history.name)
 
     async def _expire(self, history: Queue, expiries: list[_Wakeup]) -> None:
@@ -157,7 +156,7 @@ class Leftovers:
     async def _remove(self, wakeups: Sequence[_Wakeup]) -> None:
         waiting = [wakeup for wakeup in wakeups if wakeup.message.place in {"ready", "delayed"}]
         kept = await self._answer([record for record, _ in waiting if record.reply_to])
-        kept |= await self._close([item for item, _ in waiting if item.kind == records.LEFTOVER])
+        kept |= await self._close([item for item, _ in waiting if isinstance(item, Leftover)])
         await self._delete_progress([record for record, _ in waiting])
         if sequences := [message.sequence for record, message in waiting if record not in kept]:
             discard = DiscardMessages(sequences, "retention")
@@ -167,9 +166,11 @@ class Leftovers:
         context = self._context
         vhost = self._queue.vhost
         keys = {
-            records.progress_key(record.request)
+            names.progress_key(record.start_id)
             for record in obsolete
-            if record.request and (record.kind == records.LEFTOVER or record.run in self._deleted)
+            if isinstance(record, Wakeup)
+            and record.start_id
+            and (isinstance(record, Leftover) or record.run in self._deleted)
         }
         tombstones = []
         for key, newest in (await read_newest(context, vhost, RESULT_STREAM, keys)).items():
@@ -180,11 +181,11 @@ class Leftovers:
         if tombstones:
             await publish_messages(context, vhost, tombstones, RESULT_STREAM)
 
-    async def _close(self, revoked: list[Record]) -> set[Record]:
+    async def _close(self, revoked: list[Leftover]) -> set[Record]:
         """Close the revocations of steps. Return those whose tasks are still in a queue."""
-        keys = {record.key: "" for record in revoked if record.key}
+        keys = {record.revoked_key: "" for record in revoked if record.revoked_key}
         still_open = set(await close_revocations(self._context, self._queue.vhost, keys))
-        return {record for record in revoked if record.key in still_open}
+        return {record for record in revoked if record.revoked_key in still_open}
 
     async def _answer(self, requests: list[Record]) -> set[Record]:
         """Tell callers that their run is gone. Return the requests that are left to a worker.
@@ -203,12 +204,12 @@ class Leftovers:
         return set(requests) - set(ours)
 
 
-def _earliest_deletion_ms(expiry: Record, *, has_succeeded: bool) -> int:
+def _earliest_deletion_ms(expiry: Expiry, *, has_succeeded: bool) -> int:
     """Return until when a due expiry is left to the workers, who know the workflow's options.
 
-    One without a `reason` doesn't say whether `keep` is set, and has no delay if it means forever.
+    One without a `rule` doesn't say whether `keep` is set, and has no delay if it means forever.
     """
-    if expiry.reason or (has_succeeded and expiry.due_ms > expiry.at_ms):
+    if expiry.rule or (has_succeeded and expiry.due_ms > expiry.at_ms):
         return 0
     return expiry.at_ms + FAILED_KEEP_MS
 
@@ -216,7 +217,7 @@ def _earliest_deletion_ms(expiry: Record, *, has_succeeded: bool) -> int:
 def _unknown_run_reply(request: Record) -> tuple[Properties, bytes]:
     error = {
         "exc_type": "UnknownRun",
-        "exc_message": [records.describe_missing_run(request.run)],
+        "exc_message": [names.describe_missing_run(request.run)],
         "exc_module": "leveret.tasks.workflows.errors",
     }
     properties = results.state_properties(

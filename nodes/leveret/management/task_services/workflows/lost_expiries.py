@@ -12,7 +12,8 @@ from leveret.management.operations.catalog_access import read_catalog
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.queues.leaders import call_queue_leader
 from leveret.management.operations.workflows.history import is_run, read_local_record
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, run_states
+from leveret.task_protocol.histories.records import Expiry, RenewExpiry
 
 from .expiry import renew_expiry
 from .wakeup_index import WakeupIndex
@@ -54,10 +55,10 @@ class LostExpiries:
         """Return the ended runs. Without drops, only those that are older than the queue."""
         model = await read_catalog(self._context)
         vhost = self._queue.vhost
-        workflow = self._queue.name.removeprefix(records.QUEUE_PREFIX)
+        workflow = self._queue.name.removeprefix(names.QUEUE_PREFIX)
         suspects: deque[Queue] = deque()
-        for state in records.ENDED_STATES:
-            listing = model.bindings_from(vhost, records.listing_exchange_name(workflow, state))
+        for state in run_states.ENDED_STATES:
+            listing = model.bindings_from(vhost, names.listing_exchange_name(workflow, state))
             async for binding in paced(list(listing)):
                 run = model.queue(vhost, binding.destination)
                 if run is not None and (has_dropped or run.uid < self._queue.uid):
@@ -67,6 +68,6 @@ class LostExpiries:
     def _has_expiry(self, index: WakeupIndex, run: str) -> bool:
         for location in filter(None, map(index.state.locate, index.find(run))):
             wakeup = read_local_record(self._context, self._queue, location)
-            if wakeup.run == run and wakeup.kind in {records.EXPIRE, records.RENEW_EXPIRY}:
+            if wakeup.run == run and isinstance(wakeup, Expiry | RenewExpiry):
                 return True
         return False

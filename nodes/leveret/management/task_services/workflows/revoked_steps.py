@@ -31,9 +31,8 @@ from leveret.management.operations.workflows.step_tasks import leased_tasks, mis
 from leveret.management.task_services.revocations.confirmation import find_unconfirmed
 from leveret.management.task_services.revocations.store import RevocationStore
 from leveret.management.task_services.revocations.waiting_calls import FoundCalls, find_calls
-from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Record, StepFailed, StepSent
 from leveret.task_protocol.results import revoked_message
 
 from .urgent_runs import hurry_local_runs
@@ -128,13 +127,12 @@ async def find_revoked(context: NodeContext, vhost: str, ids: Collection[str]) -
 def _open_task_steps(run: Queue, history: History) -> Iterator[tuple[str, _Step]]:
     if history.start is None or history.end_record is not None:
         return
-    sent = {event.place: event for event in history.events if event.kind == records.STEP_SENT}
+    acks_late = {one.step_id: one.acks_late for one in history.events if isinstance(one, StepSent)}
     for step_id, step in history.steps.items():
-        reason = sent[step_id].reason if step_id in sent else ""
         is_open = step_id not in history.results and step_id not in history.closed_steps
-        if step.step == "task" and is_open:
+        if step.step_kind == "task" and is_open:
             is_terminated = history.terminating_cancel is not None
-            may_end = reason == records.ACKS_LATE or is_terminated
+            may_end = acks_late.get(step_id) or is_terminated
             key = history.step_key(step_id)
             yield key, _Step(run, may_end, is_terminated, history.keys.revocation_id(key))
 
@@ -182,12 +180,6 @@ async def _find_idle(context: NodeContext, steps: dict[str, _Step], found: Found
 def _revoked_record(run: Queue, key: str) -> Record:
     """Return the record that a worker writes when it discards a step's task."""
     _, body = revoked_message(key)
-    return Record(
-        records.STEP_FAILED,
-        key,
-        run.name,
-        reason=records.CANCEL,
-        request=key,
-        content_type=_JSON,
-        body=body,
+    return StepFailed(
+        key, run=run.name, is_cancelled=True, request_id=key, content_type=_JSON, body=body
     )

@@ -26,8 +26,19 @@ from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader
 from leveret.management.operations.workflows.history import load_history, read_local_record
 from leveret.management.operations.workflows.runs import listed_run_state
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.history import History, end_state
+from leveret.task_protocol.histories import run_states
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import (
+    Ended,
+    IdFreed,
+    Input,
+    Paused,
+    Record,
+    Reopen,
+    Resumed,
+    Retry,
+    Start,
+)
 
 from .step_revocation import revoke_steps
 
@@ -35,8 +46,6 @@ TAIL_RECORDS: Final = 8
 END_PARTS_MAX: Final = 64
 """Each part costs a read of the whole record, so a result that needs more is left to a worker."""
 KNOWN_RUNS_MAX: Final = 10_000
-_INPUT_KINDS: Final = frozenset({records.SIGNAL, records.CANCEL})
-_CONTINUING_KINDS: Final = frozenset({records.RESUMED, records.RETRY, records.REOPEN})
 
 
 class RunStateReader:
@@ -60,7 +69,7 @@ class RunStateReader:
                     end_offset=request.end_offset,
                     end_bytes=request.end_bytes,
                 )
-                if request.record_id and state.state in records.ENDED_STATES:
+                if request.record_id and state.state in run_states.ENDED_STATES:
                     history = await load_history(self._context, queue)
                     return replace(state, has_record=history.has_record(request.record_id))
                 return state
@@ -77,7 +86,7 @@ async def local_run_state(
     if queue is None or not logs.is_leader_of(queue):
         raise OperationError("unavailable", "this node does not lead the run's history")
     if (stored := logs.state(queue)) is None:
-        return RunState(records.STATE_RUNNING, tenant="")
+        return RunState(run_states.RUNNING, tenant="")
     known = await _find_state(context, queue, stored)
     if not (end_bytes and known.end_sequence):
         return RunState(
@@ -109,17 +118,17 @@ async def _find_state(context: NodeContext, queue: Queue, stored: QueueState) ->
             read_local_record(context, queue, at)
             for _, at in islice(stored.live_from(1), TAIL_RECORDS)
         )
-        start = next((one for one in head if one.kind == records.START), records.Record(""))
+        start = next((one for one in head if isinstance(one, Start)), Start())
         state, end_sequence, later = _read_tail(context, queue, stored)
-        inputs = [] if end_sequence else [one for one in later if one.kind in _INPUT_KINDS]
-        is_id_free = bool(end_sequence) and any(one.kind == records.ID_FREED for one in later)
+        inputs = [] if end_sequence else [one for one in later if isinstance(one, Input)]
+        is_id_free = bool(end_sequence) and any(isinstance(one, IdFreed) for one in later)
         latest_input = (inputs[0].id, inputs[0].at_ms) if inputs else ("", 0)
-        if known is not None and known.state == listed == records.STATE_PAUSED:
+        if known is not None and known.state == listed == run_states.PAUSED:
             # Or each signal to a paused run would cost a pass over its history.
             added_count = stored.next_sequence - known.version[0]
             if added_count <= len(later) and not end_sequence:
                 state = known.state
-        has_just_ended = end_sequence and listed == records.STATE_RUNNING
+        has_just_ended = end_sequence and listed == run_states.RUNNING
         if state != listed and not has_just_ended:
             state, end_sequence, is_id_free = await _read_all(context, queue, stored)
         known = KnownRunState(
@@ -133,23 +142,24 @@ async def _find_state(context: NodeContext, queue: Queue, stored: QueueState) ->
 
 def _read_tail(
     context: NodeContext, queue: Queue, stored: QueueState
-) -> tuple[str, int, list[records.Record]]:
+) -> tuple[str, int, list[Record]]:
     """Return the state that the last records suggest, and the number of the run's end, or 0.
 
     Also return the records that came in that state, newest first.
     """
-    later: list[records.Record] = []
+    later: list[Record] = []
     first = stored.nth_live(max(stored.live_count - TAIL_RECORDS, 0))
     for sequence, location in reversed(list(stored.live_from(first))):
         record = read_local_record(context, queue, location)
-        if record.kind == records.ENDED:
-            return end_state(record), sequence, later
-        if record.kind == records.PAUSED:
-            return records.STATE_PAUSED, 0, later
-        if record.kind in _CONTINUING_KINDS:
-            break
+        match record:
+            case Ended():
+                return record.state, sequence, later
+            case Paused():
+                return run_states.PAUSED, 0, later
+            case Resumed() | Retry() | Reopen():
+                break
         later.append(record)
-    return records.STATE_RUNNING, 0, later
+    return run_states.RUNNING, 0, later
 
 
 async def _read_all(

@@ -22,9 +22,9 @@ from leveret.management.operations.errors import OperationError
 from leveret.management.operations.workflows.history import is_run, load_history
 from leveret.management.operations.workflows.publishing import publish_records
 from leveret.management.task_services.revocations.requests import serve_revocations
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Cancel, StepRecord, StepStarted
 
 log = logging.getLogger(__name__)
 
@@ -58,10 +58,10 @@ async def _revoke_with_children(context: NodeContext, root: Queue, is_done: trio
 
     async def collect_steps(run: Queue, history: History, ids: list[str]) -> None:
         async for step, key in paced(_cancelled_steps(history)):
-            if step.step == "task":
+            if step.step_kind == "task":
                 ids += dict.fromkeys([history.keys.revocation_id(key), key])
                 continue
-            name = records.history_queue_name(step.name, step.child or key)
+            name = names.history_queue_name(step.name, step.child or key)
             child = context.catalog.model.queue(run.vhost, name)
             if child is not None and child.uid not in seen and is_run(context, child):
                 seen.add(child.uid)
@@ -107,28 +107,30 @@ def _left_to_worker(run: Queue) -> Generator[None]:
         )
 
 
-def _cancelled_steps(history: History) -> Iterator[tuple[Record, str]]:
+def _cancelled_steps(history: History) -> Iterator[tuple[StepRecord, str]]:
     """Yield the first record and the key of each open task or child that a cancel has hit."""
-    cancels = [event.position for event in history.events if event.kind == records.CANCEL]
+    cancels = [event.position for event in history.cancels]
     if not cancels or history.end_record is not None:
         return
     forced = history.forced_cancel
     for step_id, step in history.steps.items():
         is_open = step_id not in history.results and step_id not in history.closed_steps
-        is_hit = (step.reason == records.CANCELLABLE and step.after < cancels[-1]) or (
+        is_cancellable = isinstance(step, StepStarted) and step.is_cancellable
+        is_hit = (is_cancellable and step.after < cancels[-1]) or (
             forced is not None and step.after < forced.position
         )
-        if is_open and is_hit and step.step in {"task", "workflow"}:
+        if is_open and is_hit and step.step_kind in {"task", "workflow"}:
             yield step, history.step_key(step_id)
 
 
-async def _cancel_child(context: NodeContext, parent: History, child: Queue, key: str) -> Record:
-    cancel = records.cancel_record(
-        is_forced=parent.forced_cancel is not None, terminates=parent.terminating_cancel is not None
+async def _cancel_child(context: NodeContext, parent: History, child: Queue, key: str) -> Cancel:
+    cancel = Cancel.for_child(
+        key,
+        is_forced=parent.forced_cancel is not None,
+        terminates=parent.terminating_cancel is not None,
     )
-    cancel.id = records.child_cancel_id(key, cancel.name + cancel.reason)
     cancel.run = child.name
-    wakeups = records.wakeup_queue_name(records.split_history_queue_name(child.name)[0])
+    wakeups = names.wakeup_queue_name(names.split_history_queue_name(child.name)[0])
     with trio.fail_after(PUBLISH_TIMEOUT_S):
         await publish_records(context, child.vhost, [cancel], child.name, wakeups)
     return cancel

@@ -17,8 +17,8 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import run_as_leader
 from leveret.management.operations.workflows.runs import listed_run_state
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import run_states
+from leveret.task_protocol.histories.records import Cancel, Record, StepFailed
 
 from .wakeup_index import WakeupIndex
 
@@ -58,15 +58,18 @@ class UrgentRuns:
 
     def on_wakeup(self, wakeup: Record) -> None:
         """Note a message in the queue. A new leader learns of earlier cancels in this way."""
-        if records.CANCEL in (wakeup.kind, wakeup.reason) or wakeup.run in self._runs:
-            self.add(wakeup.run)
+        match wakeup:
+            case Cancel() | StepFailed(is_cancelled=True):
+                self.add(wakeup.run)
+            case _ if wakeup.run in self._runs:
+                self.add(wakeup.run)
 
     async def hurry(self, index: WakeupIndex) -> None:
         """Move the new wake-ups of these runs to the front, and forget the runs that have ended."""
         model = self._context.catalog.model
         async for run in paced(list(self._runs)):
             history = model.queue(self._queue.vhost, run)
-            is_over = history is None or listed_run_state(model, history) in records.ENDED_STATES
+            is_over = history is None or listed_run_state(model, history) in run_states.ENDED_STATES
             if is_over:
                 self._runs.discard(run)
         runs = self._with_new_wakeups & self._runs

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
-
-_KINDS_BEFORE_IDLE: Final = frozenset(
-    {records.STEP_STARTED, records.STEP_SENT, records.ATTEMPT_FAILED, records.PAUSED}
+from leveret.task_protocol.histories.records import (
+    AttemptFailed,
+    Paused,
+    Record,
+    StepSent,
+    StepStarted,
 )
+
+_BEFORE_IDLE: Final = (StepStarted, StepSent, AttemptFailed, Paused)
 """The kinds of records after which a worker may have nothing to do."""
 
 
@@ -42,10 +46,10 @@ def waits_of(history: History, last: Record, *, is_visited: bool) -> Waits:
     is_visited: whether a worker has taken and released the run since that record was stored.
     """
     assert history.start is not None
-    has_work = not is_visited and last.kind not in _KINDS_BEFORE_IDLE
+    has_work = not is_visited and not isinstance(last, _BEFORE_IDLE)
     if history.pause_record is not None:
         # The task may have ended while a worker had the run, and only the next one resumes it.
-        has_work |= bool(history.pause_record.request) and not history.awaits_lost_task
+        has_work |= bool(history.pause_record.lost_task) and not history.awaits_lost_task
         return Waits((0,)) if has_work else NO_WAITS
     if history.awaits_turn:
         return Waits(group=history.start.ordered_group)
@@ -54,22 +58,22 @@ def waits_of(history: History, last: Record, *, is_visited: bool) -> Waits:
         for step_id, first in history.steps.items()
         if step_id not in history.results and step_id not in history.closed_steps
     }
-    events = [event for event in history.events if event.place in open_steps]
-    sent = {event.place for event in events if event.kind == records.STEP_SENT}
-    times = {event.place: event.due_ms for event in events if event.due_ms}
+    events = [event for event in history.step_events if event.step_id in open_steps]
+    sent = {event.step_id for event in events if isinstance(event, StepSent)}
+    times = {event.step_id: event.due_ms for event in events if event.due_ms}
     tasks = []
     children = []
     for step_id, first in open_steps.items():
         key = history.step_key(step_id)
         step = f"Step {step_id} waits for the"
-        if first.step in {"task", "workflow"} and step_id not in sent:
+        if first.step_kind in {"task", "workflow"} and step_id not in sent:
             has_work = True
-        elif first.step == "task":
+        elif first.step_kind == "task":
             tasks.append((key, f"{step} task {first.name}"))
-        elif first.step == "workflow":
+        elif first.step_kind == "workflow":
             child = first.child or key
-            queue = records.history_queue_name(first.name, child)
+            queue = names.history_queue_name(first.name, child)
             children.append((queue, f"{step} run {child} of {first.name}"))
     wakeups = [0] if has_work or not open_steps else []
-    wakeups += filter(None, (history.start.due_ms, *times.values()))
+    wakeups += filter(None, (history.start.deadline_ms, *times.values()))
     return Waits(tuple(wakeups), tuple(tasks), tuple(children))

@@ -17,8 +17,8 @@ from leveret.broker.queues.replicated.key_index import KeyIndex, hash_key
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.management.operations.workflows.history import HistoryMessage
 from leveret.task_protocol.failures import FAILED_KEEP_MS
-from leveret.task_protocol.histories import records, retention
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories import retention
+from leveret.task_protocol.histories.records import Expiry, Record
 
 STEP_MESSAGES: Final = 32
 WARNING_MS: Final = FAILED_KEEP_MS // 10
@@ -58,9 +58,9 @@ class WakeupIndex:
             wakeup = HistoryMessage(sequence, header, b"").to_record()
             self._by_run.extend(sequence + 1, [(_hash(wakeup.run), [sequence])])
             self._indexed_count += 1
-            if wakeup.kind == records.EXPIRE:
+            if isinstance(wakeup, Expiry):
                 self.check_after(sequence, self.due_in_ms(sequence))
-                if wakeup.reason == retention.AFTER_FAILURE:
+                if retention.is_second_expiry(wakeup):
                     self.check_after(sequence, self.due_in_ms(sequence) - WARNING_MS)
             yield wakeup
 

@@ -43,9 +43,18 @@ from leveret.management.operations.workflows.publishing import publish_records
 from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.management.operations.workflows.step_tasks import missing_tasks
 from leveret.management.operations.workflows.waiting import forget_unwatched_runs
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names, records, run_states
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import (
+    Paused,
+    Record,
+    Released,
+    StepDone,
+    StepFailed,
+    Timer,
+    UnknownRecord,
+    WorkerMarker,
+)
 
 from .revoked_steps import find_revoked
 from .waits import NO_WAITS, Waits, waits_of
@@ -280,8 +289,8 @@ class RunWatchdog:
             record = read_local_record(self._context, queue, location)
             if record.epoch:  # the run has moved on, and may have sent further tasks
                 return False
-            if record.kind in {records.STEP_DONE, records.STEP_FAILED}:
-                answered.add(record.request)
+            if isinstance(record, StepDone | StepFailed):
+                answered.add(record.request_id)
         tasks = tuple(task for task in watch.waits.tasks if task[0] not in answered)
         watch.waits = Waits(tasks=tasks)
         since_ms = min((watch.missing_tasks.get(task, now_ms) for task in tasks), default=now_ms)
@@ -306,7 +315,7 @@ class RunWatchdog:
         if not (is_run(self._context, queue) and self._services.logs.is_leader_of(queue)):
             return False
         listed = listed_run_state(self._context.catalog.model, queue)
-        return listed != records.SUCCESS or self._is_listed_as_paused(queue)
+        return listed != run_states.SUCCESS or self._is_listed_as_paused(queue)
 
     def _watch_if_idle(self, queue: Queue) -> _Watch | None:
         """Update a run's watch. Return None if the run is new, is changing, or has a worker."""
@@ -347,7 +356,7 @@ class RunWatchdog:
         state = self._services.logs.state(queue)
         owner = state.owners.of_queue if state is not None and state.owners else Owner()
         history = History()
-        last = Record("")
+        last: Record = UnknownRecord()
         is_visited = False
         has_lost_worker = bool(owner.name)
         stored = [] if state is None else list(state.live_from(1))
@@ -356,19 +365,18 @@ class RunWatchdog:
                 return
             record = read_local_record(self._context, queue, location)
             watch.last_sequence = sequence
-            is_marker = record.kind == records.WORKER_MARKER
-            if not (is_marker and record.name == records.SHARED_MARKER):
-                if record.kind != records.RELEASED:
+            if not (type(record) is WorkerMarker and record.is_shared):
+                if type(record) is not Released:
                     last = record
-                has_lost_worker |= is_marker
+                has_lost_worker |= type(record) is WorkerMarker
                 is_visited = sequence < owner.claimed_sequence
                 history.add(record)
         watch.epoch = history.epoch
-        is_paused = history.state == records.STATE_PAUSED
+        is_paused = history.state == run_states.PAUSED
         # A record that a worker has removed, such as a query, has used up a sequence number.
         is_visited |= watch.last_sequence < watch.version.next_sequence - 1
         if history.end_record is not None:
-            waits = Waits((0,)) if has_lost_worker or listed == records.STATE_RUNNING else NO_WAITS
+            waits = Waits((0,)) if has_lost_worker or listed == run_states.RUNNING else NO_WAITS
         elif history.start is not None:
             waits = waits_of(history, last, is_visited=is_visited)
             if has_lost_worker and not is_paused:
@@ -486,7 +494,7 @@ class RunWatchdog:
             runs = sorted(runs, key=lambda one: one[1].wake_at_ms)[:BACKLOG_WAKEUPS_MAX]
         for start in range(0, len(runs), WAKEUPS_PER_BATCH):
             batch = runs[start : start + WAKEUPS_PER_BATCH]
-            timers = (Record(records.TIMER, run=queue.name) for queue, _ in batch)
+            timers = (Timer(run=queue.name) for queue, _ in batch)
             await publish_records(self._context, vhost, timers, name)
             now_ms = self._services.now_ms()
             for _, watch in batch:
@@ -498,11 +506,10 @@ class RunWatchdog:
 
         async def pause(queue: Queue, reason: str, lost_task: str | None) -> None:
             watch = self._watches[queue.uid]
-            record = Record(
-                records.PAUSED,
-                name=records.STUCK_PAUSE_NAME,
+            record = Paused(
+                error_name=records.STUCK_PAUSE_NAME,
                 epoch=watch.epoch,
-                request=lost_task,
+                lost_task=lost_task,
                 body=reason.encode(),
             )
             if lost_task or self._is_unchanged(queue, watch):
@@ -552,6 +559,6 @@ def _next_wakeup_ms(waits: Waits, watch: _Watch) -> float:
 
 def _paused_binding(queue: Queue) -> tuple[str, str, Literal["queue"], str, str, bytes]:
     """Return the fields of the binding that lists a run as paused."""
-    workflow, _ = records.split_history_queue_name(queue.name)
-    exchange = records.listing_exchange_name(workflow, records.STATE_PAUSED)
+    workflow, _ = names.split_history_queue_name(queue.name)
+    exchange = names.listing_exchange_name(workflow, run_states.PAUSED)
     return queue.vhost, exchange, "queue", queue.name, "", _NO_ARGUMENTS

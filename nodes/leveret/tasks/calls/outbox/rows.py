@@ -28,7 +28,7 @@ from leveret.amqp.editing import HEADER_BYTES_MAX
 from leveret.amqp.state_machine import MESSAGE_SIZE_MAX
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.task_protocol.ids import new_id, process_tag
 from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.calls.message_builder import send_after_publish
@@ -258,7 +258,7 @@ def _reserve_numbers(count: int) -> ReservedNumbers:
 
 def _start_markers(batch: OutgoingBatch) -> list[str]:
     queues = (outgoing.routing_key for outgoing in batch.messages)
-    return [start_marker(queue) for queue in queues if records.is_history_queue(queue)]
+    return [start_marker(queue) for queue in queues if names.is_history_queue(queue)]
 
 
 def start_marker(run: str) -> str:

@@ -20,7 +20,7 @@ from outcome import Outcome, Value, capture
 from leveret.client import AccessRefused, NotFound
 from leveret.client.blocking.interruptible import start_thread
 from leveret.client.loops import current_loop
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import names
 from leveret.tasks.endpoint.async_bridge import await_future
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.exceptions import OperationalError
@@ -129,7 +129,7 @@ class PendingStart:
                 raise
             waited_s = time.monotonic() - began_s
             if waited_s > limit_s:
-                workflow, id_ = records.split_history_queue_name(self._run)
+                workflow, id_ = names.split_history_queue_name(self._run)
                 raise OperationalError(
                     f"the start of run {id_} of {workflow} has committed, but the outbox hasn't "
                     f"sent it within {limit_s:g} s. Try again later, and see the log for the reason"

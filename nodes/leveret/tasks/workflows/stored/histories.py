@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import Final
 
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Record, Version
 from leveret.tasks.workflows.scheduler import RULES
 
 from .plain_values import EXACT_VALUES_VERSION
@@ -58,7 +58,7 @@ def child_format(parent: History) -> int | None:
 class KeyVersion:
     """Finds the position from which a run's branches have keys of their own."""
 
-    def __init__(self, history: History, store_version: Callable[[str], Record]) -> None:
+    def __init__(self, history: History, store_version: Callable[[str], Version]) -> None:
         self._history = history
         self._store_version = store_version
         self._record = history.versions.get(OWN_KEYS_VERSION)

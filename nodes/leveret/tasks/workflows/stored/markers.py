@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from leveret.task_protocol.histories import records
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Record, StepRecord, WorkerMarker
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.workflows import messages
 from leveret.tasks.workflows.delivered import DeliveredRecord
@@ -30,14 +29,18 @@ class Markers:
         self.own_id: str | None = None
         """The ID of the marker that this worker has written, or shares."""
         self._written_id: str | None = None
-        self.delivered: dict[str, DeliveredRecord] = {}
+        self.delivered: dict[str, tuple[WorkerMarker, DeliveredRecord]] = {}
+
+    def add(self, marker: WorkerMarker, delivery: DeliveredRecord) -> None:
+        """Note a marker that the history's queue has delivered."""
+        self.delivered[marker.id] = marker, delivery
 
     def create(self) -> Record:
         """Return a new marker for this worker to write."""
         id_ = new_id()
         self.own_id = id_
         self._written_id = id_
-        return Record(records.WORKER_MARKER, id_, name=records.SHARED_MARKER)
+        return WorkerMarker(id_, is_shared=True)
 
     def for_release(self) -> list[Record]:
         """Return the marker, if any, that saves the next owner a sync if it is written now."""
@@ -45,7 +48,7 @@ class Markers:
 
     def share(self, versions: str) -> bool:
         """Use the shared marker of workers with these versions. Return False if there is none."""
-        shared = (one for one, _ in self.delivered.values() if one.name == records.SHARED_MARKER)
+        shared = (one for one, _ in self.delivered.values() if one.is_shared)
         self.own_id = next((one.id for one in shared if one.versions == versions), None)
         return self.own_id is not None
 
@@ -54,7 +57,7 @@ class Markers:
         return [
             one
             for one, _ in self.delivered.values()
-            if one.id != self._written_id and (has_owner_died or one.name != records.SHARED_MARKER)
+            if one.id != self._written_id and (has_owner_died or not one.is_shared)
         ]
 
     def count_crashes(self, stored: Sequence[DeliveredRecord]) -> int:
@@ -62,12 +65,12 @@ class Markers:
         recent = []
         count = 0
         for record, _ in reversed(stored):
-            if record.epoch or record.place:
+            if record.epoch or (isinstance(record, StepRecord) and record.step_id):
                 break
-            if record.kind == records.WORKER_MARKER and record.name != records.SHARED_MARKER:
+            if isinstance(record, WorkerMarker) and not record.is_shared:
                 recent.append(record)
         else:  # the earliest marker says whether the run's first worker has died before it
-            if recent and recent[-1].after:
+            if recent and recent[-1].has_first_worker_died:
                 count = 1
         lost = self.of_lost_workers(has_owner_died=False)
         since_ms = messages.now_ms() - CRASH_WINDOW_MS
@@ -75,6 +78,6 @@ class Markers:
 
     async def remove(self, *, is_run_open: bool) -> None:
         """Remove the markers, to show that this worker has released the run cleanly."""
-        for id_, marker in list(self.delivered.items()):
+        for id_, (_, delivery) in list(self.delivered.items()):
             if not (is_run_open and id_ == self.own_id):
-                await marker.ack()
+                await delivery.ack()

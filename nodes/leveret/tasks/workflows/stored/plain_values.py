@@ -10,9 +10,8 @@ from collections.abc import Callable
 from typing import Final
 
 from leveret.client.type_tags import LEAVES, SEQUENCES, Tag, read_header, write_header
-from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.histories.records import Query, Record, Restart, Version
 from leveret.tasks.protocol.enum_paths import has_path
 from leveret.tasks.protocol.serialization import EXACT_MARK
 from leveret.tasks.protocol.tagged import has_typed_parts
@@ -41,21 +40,21 @@ class ValueForm:
         if self._is_plain or _is_plain_run(self._history):
             self._is_plain = True
             return _plain_types(record)
-        if record.kind != records.QUERY:  # no replay repeats a query
+        if not isinstance(record, Query):  # no replay repeats a query
             self._is_plain = False
             if EXACT_VALUES_VERSION not in self._history.versions:
                 self._store_version(EXACT_VALUES_VERSION)
         return record.types
 
 
-def pass_form_on(history: History, restart: Record) -> list[Record]:
+def pass_form_on(history: History, restart: Restart) -> list[Record]:
     """Make a stamped restart keep the run's form. Return the records to write together with it."""
     if _is_plain_run(history):
         restart.format = PLAIN_FORMAT
     elif _has_two_forms(restart):
         # The restarted code hasn't reached any position yet, which `flow.version` must know.
-        version = Record(records.VERSION, name=EXACT_VALUES_VERSION, after=-1, at_ms=restart.at_ms)
-        version.epoch = f"{restart.after}.0"
+        version = Version(name=EXACT_VALUES_VERSION, after=-1, at_ms=restart.at_ms)
+        version.epoch = f"{restart.restart_count}.0"
         version.format = restart.format
         return [version]
     return []
@@ -66,7 +65,7 @@ def _is_plain_run(history: History) -> bool:
     if any(one and one.format <= PLAIN_FORMAT for one in (history.start, history.latest_start)):
         return True
     for event in history.events:
-        if event.kind == records.VERSION and event.name == EXACT_VALUES_VERSION:
+        if isinstance(event, Version) and event.name == EXACT_VALUES_VERSION:
             return False
         if event.epoch and event.format <= PLAIN_FORMAT:
             return True

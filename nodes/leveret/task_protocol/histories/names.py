@@ -1,0 +1,80 @@
+"""The names of a workflow's queues and exchanges, and the IDs and keys that a run derives."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Final
+from uuid import UUID
+
+QUEUE_PREFIX: Final = "workflow."
+NAME_BYTES_MAX: Final = 255
+"""The maximum length of a queue name. A history's name contains the workflow's name and the run's
+ID."""
+
+
+def wakeup_queue_name(workflow: str) -> str:
+    """Return the name of the queue whose messages wake the runs of a workflow."""
+    return QUEUE_PREFIX + workflow
+
+
+def listing_exchange_name(workflow: str, state: str) -> str:
+    """Return the name of the exchange whose bindings list a workflow's runs in `state`.
+
+    The exchange carries no messages. Its bindings let a node list and count runs without reading
+    their histories.
+    """
+    return f"{QUEUE_PREFIX}{workflow}/{state.lower()}"
+
+
+def child_cancel_id(key: str, name: str = "") -> str:
+    """Return the ID of the record by which a parent cancels the child that has this key."""
+    return f"{key}/{name or 'cancel'}"
+
+
+def history_queue_name(workflow: str, run_id: str) -> str:
+    """Return the name of the queue that stores a run's history."""
+    return f"{QUEUE_PREFIX}{workflow}/{run_id}"
+
+
+def checked_history_queue_name(workflow: str, run_id: str) -> str:
+    """Validate a run ID that the user chose, and return the name of the run's history queue.
+
+    Raises:
+        ValueError: no queue can have this name.
+    """
+    name = history_queue_name(workflow, run_id)
+    room = NAME_BYTES_MAX - len(name.encode()) + len(run_id.encode())
+    if not 0 < len(run_id.encode()) <= room or not run_id.isprintable():
+        raise ValueError(
+            f"{run_id[:NAME_BYTES_MAX]!r} is not a valid run ID for the workflow {workflow}. An ID "
+            f"must be 1 to {room} bytes long, and contain only printable characters"
+        )
+    return name
+
+
+def is_history_queue(queue: str) -> bool:
+    """Return whether a queue holds the history of a run."""
+    return queue.startswith(QUEUE_PREFIX) and "/" in queue
+
+
+def split_history_queue_name(queue_name: str) -> tuple[str, str]:
+    """Split the name of a history queue into the workflow's name and the run's ID."""
+    workflow, _, id_ = queue_name.removeprefix(QUEUE_PREFIX).partition("/")
+    return workflow, id_
+
+
+def describe_missing_run(queue_name: str) -> str:
+    """Return the text of the error for a run that doesn't exist."""
+    workflow, id_ = split_history_queue_name(queue_name)
+    return f"workflow {workflow} has no run {id_}, or this run has expired"
+
+
+def progress_key(start_id: str) -> str:
+    """Return the key of a run's reports. A later run with the same ID has another."""
+    return idempotency_key(start_id, "", "progress")
+
+
+def idempotency_key(start_record_id: str, epoch: str, step_id: str) -> str:
+    """Return the idempotency key of a step, as a UUID derived from the arguments."""
+    digest = blake2b(f"{start_record_id} {epoch} {step_id}".encode(), digest_size=16).digest()
+    return str(UUID(bytes=digest, version=4))

@@ -1,0 +1,210 @@
+"""Turns a run's records into messages, and back. Only this module knows their headers.
+
+Workers and nodes of different releases share histories, so neither the headers nor their order may
+change. Several headers mean something else in each kind of record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import compress
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from leveret.amqp import Properties
+from leveret.amqp.fields import Value
+
+from . import records
+from .records import Record, UnknownRecord
+
+_STRING_HEADERS: Final = (
+    *("run", "place", "name", "step", "epoch", "traceparent", "tenant"),
+    *("qualname", "arguments", "key", "child", "reason", "ordered_group", "versions", "types"),
+    *("values", "non_defaults", "borrowed_keys"),
+)
+_INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format")
+_HEADER_TYPES: Final = dict.fromkeys(_STRING_HEADERS, str) | dict.fromkeys(_INTEGER_HEADERS, int)
+"""All headers, in the order in which they are written."""
+_CORRELATION_ID: Final = "correlation_id"
+"""Stands for the property of this name, in place of a header."""
+
+
+class _Flag(NamedTuple):
+    """A boolean field, and what a header holds if it is true or false. "" leaves the header out."""
+
+    header: str
+    if_true: str | int
+    if_false: str = ""
+
+
+_Fields = Mapping[str, str | _Flag]
+"""Says for each field of a record where it is stored."""
+
+
+def _same(*fields: str) -> dict[str, str]:
+    return {field: field for field in fields}
+
+
+_COMMON_FIELDS: Final = _same("run", "epoch", "versions", "types", "at_ms", "tries", "format")
+_STEP_FIELDS: Final[_Fields] = {
+    "step_id": "place",
+    "step_kind": "step",
+    "key_name": "key",
+    "request_id": _CORRELATION_ID,
+    **_same("name", "after", "due_ms", "qualname", "child"),
+    **_same("arguments", "values", "non_defaults", "borrowed_keys"),
+}
+_ERROR_FIELDS: Final[_Fields] = {
+    **_STEP_FIELDS,
+    "is_cancelled": _Flag("reason", "cancel"),
+    "has_wrong_arguments": _Flag("reason", "not called"),
+}
+_NOTICE_FIELDS: Final[_Fields] = {"start_id": _CORRELATION_ID, "reopen_count": "after"}
+_WAKEUP_FIELDS: Final[_Fields] = {"start_id": _CORRELATION_ID, "due_ms": "due_ms"}
+
+_FIELDS_BY_TYPE: Final[dict[type[Record], _Fields]] = {
+    records.Start: {
+        **_same("traceparent", "tenant", "ordered_group"),
+        "deadline_ms": "due_ms",
+        "has_begun": _Flag("after", 1),
+    },
+    records.Signal: _same("name"),
+    records.Cancel: {
+        "is_forced": _Flag("name", "forced"),
+        "terminates": _Flag("reason", "terminate"),
+        "is_timeout": _Flag("step", "timeout"),
+    },
+    records.Watch: _same("due_ms"),
+    records.Query: _same("name"),
+    records.Retry: {
+        "step_id": "place",
+        "renews_keys": _Flag("reason", "new keys"),
+        "keeps_child": _Flag("reason", "same child"),
+    },
+    records.Reopen: {"cancel_id": _CORRELATION_ID},
+    records.AcceptArguments: {},
+    records.StepStarted: {**_STEP_FIELDS, "is_cancellable": _Flag("reason", "cancellable")},
+    records.StepSent: {**_STEP_FIELDS, "acks_late": _Flag("reason", "acks late", "task")},
+    records.StepDone: _STEP_FIELDS,
+    records.StepFailed: _ERROR_FIELDS,
+    records.AttemptFailed: _ERROR_FIELDS,
+    records.StepClosed: {
+        **{field: place for field, place in _STEP_FIELDS.items() if place != "step"},
+        "is_cancelled": _Flag("step", "cancel", "signal"),
+    },
+    records.Version: {**_same("name", "after"), "is_retired": _Flag("step", "retired")},
+    records.DirectSend: _same("key", "arguments"),
+    records.StepWarning: {"subject": "place"},
+    records.SetAside: {
+        "signal_key": "key",
+        "signal_name": "name",
+        "is_answered": _Flag("step", "answered"),
+        "is_discarded": _Flag("reason", "discarded"),
+    },
+    records.Interrupted: {"step_key": _CORRELATION_ID},
+    records.Restart: {"restart_count": "after", "lifts_timeout": _Flag("reason", "reopen")},
+    records.Paused: {"error_name": "name", "lost_task": _CORRELATION_ID},
+    records.Resumed: {},
+    records.Ended: {
+        "status": "name",
+        "is_cancelled": _Flag("step", "cancel"),
+        "reopen_count": "after",
+        "expiry_rule": "reason",
+        "expiry_ms": "due_ms",
+    },
+    records.IdFreed: _NOTICE_FIELDS,
+    records.Expired: _NOTICE_FIELDS,
+    records.Released: {"begun_below": "after"},
+    records.WorkerMarker: {
+        "is_shared": _Flag("name", "shared"),
+        "has_first_worker_died": _Flag("after", 1),
+    },
+    records.Timer: {**_WAKEUP_FIELDS, "step_id": "place"},
+    records.Recheck: {**_WAKEUP_FIELDS, "earlier_checks": "after"},
+    records.Resume: _WAKEUP_FIELDS,
+    records.Expiry: {**_WAKEUP_FIELDS, "reopen_count": "after", "rule": "reason"},
+    records.RenewExpiry: _WAKEUP_FIELDS,
+    records.Leftover: {**_WAKEUP_FIELDS, "revoked_key": "key"},
+    UnknownRecord: {},
+}
+
+
+class _Layout:
+    """The fields of one type of record, indexed for reading and for writing."""
+
+    def __init__(self, record_type: type[Record], own_fields: _Fields) -> None:
+        places = {**_COMMON_FIELDS, **own_fields}
+        flags = {field: place for field, place in places.items() if isinstance(place, _Flag)}
+        self.record_type = record_type
+        self.fields = {place: field for field, place in places.items() if isinstance(place, str)}
+        """The field that holds each header's value."""
+        self.correlation_field = self.fields.pop(_CORRELATION_ID, _CORRELATION_ID)
+        self.flags: dict[tuple[str, object], tuple[str, bool]] = {}
+        """The field and its value, for each header and word."""
+        for field, flag in flags.items():
+            self.flags[flag.header, flag.if_true] = field, True
+            if flag.if_false:
+                self.flags[flag.header, flag.if_false] = field, False
+
+        pairs = [*self.fields.items(), *((flag.header, field) for field, flag in flags.items())]
+        pairs.sort(key=lambda pair: list(_HEADER_TYPES).index(pair[0]))
+        self.headers = [header for header, _ in pairs]
+        self.get_values = attrgetter(*(field for _, field in pairs))
+        """Returns the value of the field for each of `headers`."""
+        self.words = [
+            (index, {True: flags[field].if_true, False: flags[field].if_false, None: ""})
+            for index, (_, field) in enumerate(pairs)
+            if field in flags
+        ]
+        """The index of each flag among those values, and its words."""
+
+
+_LAYOUTS: Final = {kind: _Layout(kind, fields) for kind, fields in _FIELDS_BY_TYPE.items()}
+_LAYOUTS_BY_KIND: Final = {record_type.kind: layout for record_type, layout in _LAYOUTS.items()}
+_UNKNOWN_LAYOUT: Final = _LAYOUTS[UnknownRecord]
+
+
+def decode(properties: Properties, body: bytes = b"") -> Record:
+    """Return a message's record. Any client can publish one, so this skips invalid headers."""
+    layout = _LAYOUTS_BY_KIND.get(properties.type or "", _UNKNOWN_LAYOUT)
+    record = layout.record_type(
+        properties.message_id or "", properties.reply_to, properties.content_type, body
+    )
+    if properties.correlation_id is not None:
+        setattr(record, layout.correlation_field, properties.correlation_id)
+    fields = layout.fields
+    for header, value in (properties.headers or {}).items():
+        if not isinstance(value, _HEADER_TYPES.get(header, ())):
+            continue
+        if header in fields:
+            setattr(record, fields[header], int(value) if isinstance(value, int) else value)
+        elif flag := layout.flags.get((header, value)):
+            setattr(record, *flag)
+        elif isinstance(record, UnknownRecord):
+            record.headers += ((header, int(value) if isinstance(value, int) else str(value)),)
+    if type(record) is UnknownRecord:
+        record.stored_kind = properties.type or ""
+    return record
+
+
+def encode(record: Record, now_ms: int, **extra_headers: Value) -> Properties:
+    """Return the properties of a record's message."""
+    layout = _LAYOUTS[type(record)]
+    values = list(layout.get_values(record))
+    for index, words in layout.words:
+        values[index] = words[values[index]]
+    # This leaves out the empty values, without a Python call for each.
+    headers = dict(compress(zip(layout.headers, values, strict=True), values))
+    kind = record.kind
+    if type(record) is UnknownRecord:
+        kind = record.stored_kind
+        headers.update(record.headers)
+    return Properties(
+        content_type=record.content_type,
+        headers={"at_ms": now_ms, **headers, **extra_headers},
+        delivery_mode=2,
+        correlation_id=getattr(record, layout.correlation_field),
+        reply_to=record.reply_to,
+        message_id=record.id or None,
+        type=kind,
+    )

@@ -1,0 +1,139 @@
+"""The stored form of each kind of record in a workflow run's history."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import astuple, replace
+
+from leveret.amqp import Properties
+from leveret.task_protocol.histories import records, wire
+from leveret.task_protocol.histories.history import History
+
+NOW_MS = 7
+STAMP = {"at_ms": 5, "epoch": "1.2", "format": 4, "versions": "a\nb"}
+STEP = {"step_id": "2.1", "name": "pay", "after": 3, **STAMP}
+FIRST = {"qualname": "shop.pay", "arguments": "aa", "values": "bb", "non_defaults": "cc"}
+FIRST |= {"key_name": "2", "borrowed_keys": "1", "child": "c-7"}
+JSON = {"content_type": "application/json", "types": "t"}
+RUN = "workflow.w/1"
+DUE = {"run": RUN, "start_id": "s", "due_ms": 9}
+
+EXAMPLES = {
+    "start": records.Start(
+        "s",
+        reply_to="r",
+        format=4,
+        deadline_ms=9,
+        traceparent="00",
+        tenant="north",
+        ordered_group="g",
+        **JSON,
+    ),
+    "start that holds a key": records.Start(
+        "s", run=RUN, ordered_group="g", has_begun=True, tries=2
+    ),
+    "update": records.Signal("u", name="add", reply_to="r", correlation_id="mine", **JSON),
+    "cancel": records.Cancel("c"),
+    "cancel of a child": records.Cancel.for_child("k", is_forced=True, terminates=True),
+    "time-out": records.Cancel(records.TIMEOUT_ID, is_forced=True, is_timeout=True),
+    "watch": records.Watch("w", reply_to="r", due_ms=9),
+    "query": records.Query("q", name="total", reply_to="r"),
+    "retry with new keys": records.Retry("o", step_id="2", renews_keys=True, epoch="1.2"),
+    "retry of a child": records.Retry("o", step_id="2", keeps_child=True, epoch="1.2"),
+    "reopen": records.Reopen("o", cancel_id="k/cancel"),
+    "accept": records.AcceptArguments("o", epoch="1.2"),
+    "begun": records.StepStarted(
+        step_kind="workflow", is_cancellable=True, due_ms=9, **STEP, **FIRST
+    ),
+    "sent late": records.StepSent(step_kind="task", acks_late=True, **STEP),
+    "sent early": records.StepSent(step_kind="task", acks_late=False, **STEP),
+    "sent timer": records.StepSent(step_kind="sleep", due_ms=9, **STEP),
+    "done": records.StepDone(step_kind="function", **STEP, **FIRST, **JSON),
+    "done by a task": records.StepDone("k", request_id="k", **JSON),
+    "revoked": records.StepFailed("k", request_id="k", is_cancelled=True),
+    "not called": records.StepFailed(step_kind="function", has_wrong_arguments=True, **STEP),
+    "tried": records.AttemptFailed(step_kind="function", due_ms=9, **STEP),
+    "closed by a signal": records.StepClosed(**STEP),
+    "closed by a cancel": records.StepClosed(is_cancelled=True, **STEP),
+    "version": records.Version(name="fee", after=-1, is_retired=True, **STAMP),
+    "direct send": records.DirectSend(key="d.1", arguments="aa", **STAMP),
+    "warning": records.StepWarning(subject="2", **STAMP),
+    "set aside": records.SetAside(
+        signal_key="u", signal_name="add", is_answered=True, is_discarded=True, **STAMP
+    ),
+    "interrupted": records.Interrupted("i", step_key="k"),
+    "restart": records.Restart(restart_count=2, lifts_timeout=True, **STAMP, **JSON),
+    "paused": records.Paused(error_name=records.STUCK_PAUSE_NAME, lost_task="k", epoch="1.2"),
+    "resumed": records.Resumed(**STAMP),
+    "ended": records.Ended(
+        status="FAILURE",
+        is_cancelled=True,
+        reopen_count=1,
+        expiry_rule="always",
+        expiry_ms=9,
+        **STAMP,
+        **JSON,
+    ),
+    "id freed": records.IdFreed(start_id="s", reopen_count=1, epoch="1.2"),
+    "expired": records.Expired(start_id="s", reopen_count=1, epoch="1.2"),
+    "released": records.Released(begun_below=3, **STAMP),
+    "shared marker": records.WorkerMarker("m", is_shared=True, **STAMP),
+    "marker": records.WorkerMarker("m", has_first_worker_died=True, **STAMP),
+    "timer": records.Timer(step_id="2", epoch="1.2", **DUE),
+    "recheck": records.Recheck(earlier_checks=3, **DUE),
+    "resume": records.Resume("o", run=RUN),
+    "expiry": records.Expiry(reopen_count=1, rule="always", epoch="1.2", **DUE),
+    "renew expiry": records.RenewExpiry(run=RUN),
+    "leftover": records.Leftover(revoked_key="k", run=RUN, start_id="s"),
+}
+
+
+def stored_headers():
+    lines = Path(__file__).with_name("record_headers.txt").read_text().splitlines()
+    pairs = (line.split(": ", 1) for line in lines if not line.startswith("#"))
+    return {name: text.encode().decode("unicode_escape").encode("latin-1") for name, text in pairs}
+
+
+def test_each_record_is_written_as_its_stored_bytes():
+    written = {name: wire.encode(record, NOW_MS).encode(0) for name, record in EXAMPLES.items()}
+
+    assert stored_headers() == written
+
+
+def test_each_record_is_read_from_its_stored_bytes():
+    for name, header in stored_headers().items():
+        expected = replace(EXAMPLES[name], at_ms=EXAMPLES[name].at_ms or NOW_MS, body=b"body")
+        read = wire.decode(Properties.decode(header), b"body")
+
+        assert (type(expected), astuple(expected)) == (type(read), astuple(read)), name
+
+
+def test_each_kind_has_an_example():
+    types = (one for one in vars(records).values() if isinstance(one, type))
+    kinds = {one for one in types if issubclass(one, records.Record) and one.kind}
+
+    assert kinds == set(map(type, EXAMPLES.values()))
+
+
+@pytest.mark.parametrize("kind", ["", "new kind"])
+def test_a_history_ignores_an_unknown_kind_and_a_postponed_wakeup_keeps_it(kind):
+    headers = {"at_ms": 5, "run": RUN, "place": "2", "epoch": "0.0", "reason": "why", "after": 3}
+    record = wire.decode(Properties(type=kind, correlation_id="k", headers=headers))
+    postponed = wire.encode(record, NOW_MS)
+
+    assert not History([records.Start("s")]).add(record)
+    assert (kind, "k", headers) == (postponed.type, postponed.correlation_id, postponed.headers)
+
+
+def test_invalid_headers_are_skipped():
+    headers = {
+        "name": 7,
+        "after": "x",
+        "reason": ["cancel"],
+        "other": 1,
+        "place": "2",
+        "tries": True,
+    }
+    record = wire.decode(Properties(type="failed", headers=headers))
+
+    assert repr(records.StepFailed(step_id="2", tries=1)) == repr(record)
