@@ -5,6 +5,7 @@ import threading
 import pytest
 import trio
 
+from leveret.tasks.worker.decisions import RequeueMessage
 from leveret.client import connect
 from leveret.tasks import signals
 from leveret.tasks.protocol.message import Request
@@ -12,7 +13,6 @@ from leveret.tasks.worker import crash_journal
 from leveret.tasks.worker.actor import WorkerActor
 from leveret.tasks.worker.claim import Resource, StartClaim
 from leveret.tasks.worker.crash_journal import CrashJournal
-from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.pools.processes import ProcessPool
 from leveret.testing import broker, cluster
 from leveret.testing.tasks import worker

@@ -14,6 +14,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID, uuid4
 
+from .utils.nodenames import requests_of
 from leveret.client import NotFound
 from leveret.client.lowlevel import next_within
 from leveret.extensions.revocations import KEYS_MAX
@@ -77,9 +78,6 @@ def stamps_of(written: Any) -> dict[str, Any]:
     return stamps
 
 
-def requests_of(conf: Configuration) -> str:
-    """Return the name of the exchange for control requests to the app's workers."""
-    return f"{conf.control_exchange}.pidbox"
 
 
 def accepted(conf: Configuration) -> frozenset[str]:

@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from leveret.tasks.config.task_options import TaskOptions
 from leveret.client import ClientError, ConnectionClosed, TimedOut
 from leveret.client.type_tags import fields_of
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
@@ -40,12 +41,12 @@ from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, O
 from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.current import current_call
-from leveret.tasks.runtime.runnable import RunnableTask
 
 from .argument_forms import forms_in
 from .message_groups import GROUP_HEADER
 
 if TYPE_CHECKING:
+    from leveret.tasks.runtime.runnable import RunnableTask
     from leveret.tasks import App
     from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
     from leveret.tasks.endpoint.operations import (
@@ -57,7 +58,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("leveret.tasks.unique")
 
-DEFAULT_TTL_S: Final = RunnableTask.unique_for
 _DAY_MS: Final = 86_400_000
 
 
@@ -254,7 +254,7 @@ def key_headers(
         value = [tenant, value]
     if types := sorted(_types_in(value)) + forms:
         value = [value, types]
-    unique_for = options.get("unique_for") or (DEFAULT_TTL_S if task is None else task.unique_for)
+    unique_for = options.get("unique_for") or (TaskOptions.unique_for if task is None else task.unique_for)
     return {
         KEY_HEADER: key_queue_name(KEY_QUEUE_PREFIX, name, value),
         KEY_TTL_HEADER: _ttl_to_ms(unique_for),

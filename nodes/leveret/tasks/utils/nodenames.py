@@ -1,6 +1,8 @@
-"""Helpers for worker names, as in `celery.utils.nodenames`."""
+"""The names of workers, and of the queues and exchanges that reach them."""
 
 from __future__ import annotations
+
+from leveret.tasks.config.configuration import Configuration
 
 import os
 from socket import gethostname
@@ -35,3 +37,8 @@ def default_nodename(hostname: str | None) -> str:
 def worker_direct(hostname: str | Queue) -> Queue:
     """Return a worker's dedicated queue, which it consumes if the setting `worker_direct` is on."""
     return Queue(f"{hostname}.dq2", DIRECT, hostname) if isinstance(hostname, str) else hostname
+
+
+def requests_of(conf: Configuration) -> str:
+    """Return the name of the exchange for control requests to the app's workers."""
+    return f"{conf.control_exchange}.pidbox"

@@ -10,6 +10,8 @@ from copy import copy
 from datetime import UTC, datetime
 from typing import Any
 
+from .decisions import RequeueMessage
+from .attempt_keys import attempt_key
 from leveret.client import Message
 from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import retry_headers
@@ -30,8 +32,6 @@ from .decisions import (
     decide_action,
 )
 from .delays import postpone
-from .duplicates import attempt_key
-from .held_messages import RequeueMessage
 from .ownership import TaskOwnership
 from .worker_state import WorkerState
 

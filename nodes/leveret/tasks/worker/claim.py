@@ -12,12 +12,12 @@ import time
 from collections.abc import Callable
 from enum import Enum, auto
 
+from .decisions import RequeueMessage
 from leveret.client import Message
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.protocol.message import Request
 
 from .crash_journal import CrashJournal
-from .held_messages import RequeueMessage
 
 
 class Resource(Enum):

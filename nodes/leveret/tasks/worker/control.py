@@ -23,12 +23,13 @@ from uuid import UUID
 
 import trio
 
+from leveret.tasks.utils.nodenames import requests_of
 from leveret.amqp.system_queues import system_mark
 from leveret.client import Channel, Message
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.revocations import STORED
-from leveret.tasks.control import accepted, requests_of, stamps_of
+from leveret.tasks.control import accepted, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Exchange

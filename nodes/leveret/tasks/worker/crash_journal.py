@@ -21,10 +21,10 @@ from itertools import islice
 from mmap import mmap
 from typing import Final
 
+from .attempt_keys import attempt_key
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.protocol.message import Request
 
-from .duplicates import attempt_key
 
 SLOT_COUNT: Final = 512
 """The maximum number of tasks that the journal records at once. Further tasks aren't recorded."""

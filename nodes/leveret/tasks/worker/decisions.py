@@ -20,6 +20,10 @@ UNFINISHED_RUNS_MAX: Final = 5
 """A task fails instead of starting for this many times without having finished."""
 
 
+class RequeueMessage(Exception):
+    """Raised to give a message back to the broker. It is released, unless its task has run."""
+
+
 class Action(Enum):
     """What to do next with a delivery."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -32,7 +32,9 @@ from leveret.tasks.protocol.stored_errors import exception_to_dict
 
 from .claim import StartClaim
 from .crash_journal import CrashJournal
-from .worker_state import WorkerState
+
+if TYPE_CHECKING:
+    from .worker_state import WorkerState
 
 _ADDRESS_PATTERN: Final = re.compile(re.escape(DIRECT_REPLY_QUEUE) + r"\.[\w.-]{1,200}")
 TRACE_ADDRESS: Final = f"{DIRECT_REPLY_QUEUE}.trace"

@@ -15,6 +15,9 @@ from typing import Final
 
 import trio
 
+from .attempt_keys import branch_suffix
+from .attempt_keys import attempt_number
+from .attempt_keys import attempt_key
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER
 from leveret.tasks.endpoint import Endpoint
@@ -33,24 +36,12 @@ RETRIED_ATTEMPT_HEADER: Final = "x-retried-try"
 """In a state, the number of an attempt whose own message has become its retry. If that message
 returns unchanged, the queue has lost the retry, so it must run. Only a sender's second copy is a
 duplicate. Such a copy is never retried in place, so it can't be taken for its own duplicate."""
-_ATTEMPTS_PER_REPLACEMENT: Final = 1 << 20
-"""The range of attempt numbers reserved for each task replacement. It exceeds any retry count,
-because a replacement reuses the task's ID and counts its retries from 0 again."""
 
 
-def attempt_number(request: Request) -> int:
-    """Return a number that increases with each retry, snooze or replacement of a task ID."""
-    earlier_attempts = request.retries + request._snoozes
-    return request.replaced_task_nesting * _ATTEMPTS_PER_REPLACEMENT + earlier_attempts
 
 
-def attempt_key(request: Request) -> str:
-    """Return a string that identifies one attempt of a task."""
-    return f"{request.id}.{attempt_number(request)}{_branch(request)}"
 
 
-def _branch(request: Request) -> str:
-    return f"/{request.headers[BRANCH_HEADER]!s:.36}" if BRANCH_HEADER in request.headers else ""
 
 
 class DuplicateFilter:
@@ -81,7 +72,7 @@ class DuplicateFilter:
         """
         if has_finished or is_retried_in_place:
             mark = FINISHED_ATTEMPT_HEADER if has_finished else RETRIED_ATTEMPT_HEADER
-            key = request.id + _branch(request), mark
+            key = request.id + branch_suffix(request), mark
             self._finished_attempts[key] = attempt_number(request), delivery_id
             self._finished_attempts.move_to_end(key)
             if len(self._finished_attempts) > REMEMBERED_TASKS_MAX:
@@ -98,7 +89,7 @@ class DuplicateFilter:
             await self._stop_events.setdefault(request.id, trio.Event()).wait()
         attempt = attempt_number(request)
         marks = [FINISHED_ATTEMPT_HEADER]
-        key = request.id + _branch(request)
+        key = request.id + branch_suffix(request)
         headers = request.properties.get("application_headers", {})
         if RESENT_HEADER in headers and POSTPONED_HEADER not in headers:  # not a worker's copy
             marks.append(RETRIED_ATTEMPT_HEADER)

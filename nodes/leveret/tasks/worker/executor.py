@@ -4,6 +4,7 @@ import logging
 
 import trio
 
+from .decisions import RequeueMessage
 from leveret.client import ClientError
 from leveret.tasks import signals, states
 from leveret.tasks.app import trace
@@ -20,7 +21,6 @@ from .delays import republish
 from .events import REASON_EXPIRED, REASON_TERMINATED
 from .failed_calls import CHANNELS_MAX
 from .finalizer import TaskFinalizer
-from .held_messages import RequeueMessage
 from .ownership import TaskOwnership
 from .progress import ProgressReporter
 from .worker_state import WorkerState

@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from .decisions import RequeueMessage
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
 from leveret.tasks import states
@@ -37,7 +38,6 @@ from leveret.tasks.support.public_data import printable
 from . import follow_ups
 from .attempt import ReceivedCall, revoked_result, task_label
 from .call_publisher import CallPublisher
-from .held_messages import RequeueMessage
 from .ownership import TaskOwnership
 from .pools import thread_pool
 from .publication import may_pass

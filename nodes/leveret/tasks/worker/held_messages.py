@@ -10,13 +10,12 @@ from typing import NoReturn
 
 import trio
 
+from .decisions import RequeueMessage
 from leveret.client import ClientError, ConnectionClosed
 
 from .prefetch import AdaptivePrefetch
 
 
-class RequeueMessage(Exception):
-    """Raised to give a message back to the broker. It is released, unless its task has run."""
 
 
 class MustWait(RequeueMessage):

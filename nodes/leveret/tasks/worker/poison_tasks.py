@@ -25,6 +25,7 @@ from typing import Any, Final
 
 import trio
 
+from .attempt_keys import attempt_key
 from leveret.client import Channel, ClientError, Properties, connect, lowlevel
 from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.task_protocol.revocations import STAMPS_HEADER
@@ -34,7 +35,6 @@ from leveret.tasks.support.lru_cache import LRUCache
 
 from .batched_lookup import BatchedLookup
 from .crash_journal import CrashReport
-from .duplicates import attempt_key
 from .pools.processes import describe_exit
 
 log = logging.getLogger("leveret.tasks.worker")

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -24,7 +24,9 @@ from .call_publisher import CallPublisher
 from .events import REASON_TERMINATED
 from .mailbox import TakenOver
 from .state_messages import state_messages
-from .worker_state import WorkerState
+
+if TYPE_CHECKING:
+    from .worker_state import WorkerState
 
 UNSENT_STATES_MAX: Final = 10_000
 """If a task is this many states ahead of the broker, its oldest unsent states are dropped."""

@@ -7,13 +7,13 @@ from typing import Final
 
 from msgspec import Struct
 
+from .decisions import RequeueMessage
 from leveret.client import AccessRefused, ClientError
 from leveret.client.errors import is_permanent
 from leveret.tasks import states
 from leveret.tasks.execution.runner import REPLACED, TaskResult
 from leveret.tasks.protocol.message import Request
 
-from .held_messages import RequeueMessage
 
 
 class FollowUps(Enum):

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import trio
 
+from .decisions import RequeueMessage
 from leveret.client import (
     AlreadySettled,
     ClientError,
@@ -50,7 +51,6 @@ from .decisions import (
 from .events import REASON_EXPIRED, REASON_TERMINATED
 from .failed_calls import NOT_A_TASK, FailedCallKeeper
 from .finalizer import TaskFinalizer
-from .held_messages import RequeueMessage
 from .mailbox import TakenOver
 from .ownership import TaskOwnership
 from .pools import fail_abandoned_task, thread_pool

@@ -10,6 +10,7 @@ import logging
 from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -26,7 +27,9 @@ from .duplicates import DuplicateFilter
 from .receipt import OwnershipScheme, Receipt
 from .revocation_stream import publish_marker
 from .timing import NEWS_TIMEOUT_S, POLL_INTERVAL_S
-from .worker_state import WorkerState
+
+if TYPE_CHECKING:
+    from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -21,7 +21,9 @@ from leveret.tasks.control import stamps_of
 from .mailbox import RevocationRead, WorkerMailbox
 from .poison_tasks import SUSPECTS_HEADER
 from .request_tracker import parse_signal
-from .worker_state import WorkerState
+
+if TYPE_CHECKING:
+    from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

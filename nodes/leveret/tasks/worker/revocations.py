@@ -17,6 +17,7 @@ from zlib import crc32
 
 import trio
 
+from .decisions import RequeueMessage
 from leveret.client import ClientError, Message
 from leveret.extensions import revocations
 from leveret.task_protocol import clock
@@ -30,7 +31,6 @@ from leveret.tasks.protocol.message import CALLED_AT_HEADER, Request
 
 from .attempt import Attempt
 from .batched_lookup import BatchedLookup, cancel_on_interruption, lookup_channel
-from .held_messages import RequeueMessage
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from .attempt_keys import attempt_number
 from leveret.task_protocol.lifetimes import DUE_HEADER, NO_END_HEADER, keep_header
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import CALL_NUMBER_HEADER, REUSABLE_HEADER, TaskMeta
@@ -17,7 +18,7 @@ from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.workflows.messages import convert_result_for_destination
 
-from .duplicates import DELIVERY_HEADER, RETRIED_ATTEMPT_HEADER, attempt_number
+from .duplicates import DELIVERY_HEADER, RETRIED_ATTEMPT_HEADER
 from .events import REASON_EXPIRED
 
 if TYPE_CHECKING:

@@ -17,6 +17,7 @@ from typing import Final
 
 import trio
 
+from .decisions import RequeueMessage
 from leveret.amqp.system_queues import system_mark
 from leveret.client import ChannelClosed, ClientError, Message
 from leveret.task_protocol import clock
@@ -26,7 +27,7 @@ from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.message import UNKNOWN_SINCE_HEADER, Request
 
 from .delays import postpone, republish
-from .held_messages import HeldMessages, RequeueMessage
+from .held_messages import HeldMessages
 from .ownership import TaskOwnership
 
 log = logging.getLogger("leveret.tasks.worker")

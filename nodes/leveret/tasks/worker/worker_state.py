@@ -10,6 +10,7 @@ from typing import Any
 
 import trio
 
+from .decisions import RequeueMessage
 from leveret.client import Message
 from leveret.tasks import signals
 from leveret.tasks.app import App
@@ -25,7 +26,7 @@ from .attempt import Attempt
 from .autoscale import Autoscaler, parse_bounds
 from .batch_room import BatchRoom
 from .events import EventSender
-from .held_messages import HeldMessages, RequeueMessage
+from .held_messages import HeldMessages
 from .limit_waits import LimitWaits
 from .mailbox import ShutDown, WorkerMailbox, WorkerMessage
 from .pools import ExecutionPools

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
+from leveret.tasks.utils.nodenames import requests_of
 from leveret.amqp.fields import Table
 from leveret.client import (
     AccessRefused,
@@ -42,7 +43,6 @@ from leveret.task_protocol.results import (
 )
 from leveret.task_protocol.revocations import SIGNAL_HEADER, STORED
 from leveret.tasks import states
-from leveret.tasks.control import requests_of
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.direct_reply import was_called_recently

@@ -6,6 +6,8 @@ whole, nobody knows which item is to blame, so each of its calls runs again alon
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import logging
 from contextlib import suppress
 from typing import Any, Final
@@ -13,6 +15,7 @@ from typing import Any, Final
 import trio
 from msgspec.structs import replace
 
+from leveret.tasks.worker.decisions import RequeueMessage
 from leveret.client import ClientError
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import apparent_age_s, new_id
@@ -25,14 +28,15 @@ from leveret.tasks.task import Task
 from leveret.tasks.worker.attempt import Attempt, revoked_result
 from leveret.tasks.worker.batched_lookup import lookup_channel
 from leveret.tasks.worker.claim import Resource
-from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.pools.thread_pool import ThreadPool
 from leveret.tasks.worker.stalls import STALL_MAX_S
 from leveret.tasks.worker.task_context import AttemptContext
-from leveret.tasks.worker.worker_state import WorkerState
 
 from . import due_time
 from .start import Proceed, Start
+
+if TYPE_CHECKING:
+    from leveret.tasks.worker.worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -15,6 +15,8 @@ name through a key, like those of unique tasks. If two workers race, the loser d
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import logging
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
@@ -28,6 +30,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from leveret.tasks.worker.decisions import RequeueMessage
 from leveret.amqp.fields import Table
 from leveret.amqp.system_queues import system_mark
 from leveret.client import (
@@ -70,11 +73,12 @@ from leveret.tasks.worker.attempt import Attempt, revoked_result
 from leveret.tasks.worker.batched_lookup import lookup_channel
 from leveret.tasks.worker.crash_journal import CrashJournal
 from leveret.tasks.worker.events import REASON_EXPIRED
-from leveret.tasks.worker.held_messages import RequeueMessage
-from leveret.tasks.worker.worker_state import WorkerState
 
 from .start import Proceed, Start
 from .wait_list import WaitList
+
+if TYPE_CHECKING:
+    from leveret.tasks.worker.worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -4,8 +4,11 @@ If nothing must happen in the event loop between the slot and the function, a th
 pool takes both the slot and the call. That saves two wake-ups, which cost more than a short task.
 """
 
+from __future__ import annotations
+
 import logging
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -15,18 +18,20 @@ from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.execution.runner import TaskResult, run_task
 from leveret.tasks.worker.attempt import Attempt
 from leveret.tasks.worker.claim import Resource
+from leveret.tasks.worker.decisions import RequeueMessage
 from leveret.tasks.worker.early_acks import EarlyAckBatcher
 from leveret.tasks.worker.finalizer import TaskFinalizer
-from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.ownership import TaskOwnership
 from leveret.tasks.worker.pools import TimeLimits, thread_pool
 from leveret.tasks.worker.publication import is_plain_success
 from leveret.tasks.worker.request import finish_request_hooks, start_request_hooks
 from leveret.tasks.worker.task_context import AttemptContext
-from leveret.tasks.worker.worker_state import WorkerState
 
 from . import due_time
 from .start import Start
+
+if TYPE_CHECKING:
+    from leveret.tasks.worker.worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -4,7 +4,10 @@ A condition is an async function of `proceed` and a `Start`. It waits, awaits `p
 it holds what it has taken, and gives that back. It may also end the call with a result of its own.
 """
 
+from __future__ import annotations
+
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 import trio
 from msgspec import Struct
@@ -17,7 +20,9 @@ from leveret.tasks.worker.attempt import Attempt
 from leveret.tasks.worker.decisions import Action
 from leveret.tasks.worker.pools import TimeLimits, thread_pool
 from leveret.tasks.worker.progress import ProgressReporter
-from leveret.tasks.worker.worker_state import WorkerState
+
+if TYPE_CHECKING:
+    from leveret.tasks.worker.worker_state import WorkerState
 
 
 class Start(Struct):

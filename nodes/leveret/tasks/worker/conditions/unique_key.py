@@ -4,13 +4,15 @@ The worker verifies a task's unique key before the task runs, and releases the k
 With `unique_until="start"`, it only releases the key, just before the task runs.
 """
 
+from __future__ import annotations
+
 import logging
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 import trio
@@ -21,7 +23,8 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import states
 from leveret.tasks.calls.message_groups import GROUP_HEADER, retry_headers
-from leveret.tasks.calls.unique import DEFAULT_TTL_S, inherits_key, key_headers
+from leveret.tasks.calls.unique import inherits_key, key_headers
+from leveret.tasks.config.task_options import TaskOptions
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.unique_keys import (
     ANY_QUEUE,
@@ -43,11 +46,14 @@ from leveret.tasks.support.public_data import printable
 from leveret.tasks.worker import abandoned
 from leveret.tasks.worker.attempt import Attempt, ReceivedCall
 from leveret.tasks.worker.batched_lookup import cancel_on_interruption, lookup_channel
-from leveret.tasks.worker.held_messages import MustWait, RequeueMessage
+from leveret.tasks.worker.decisions import RequeueMessage
+from leveret.tasks.worker.held_messages import MustWait
 from leveret.tasks.worker.ownership import TaskOwnership
-from leveret.tasks.worker.worker_state import WorkerState
 
 from .start import Proceed, Start
+
+if TYPE_CHECKING:
+    from leveret.tasks.worker.worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -156,7 +162,7 @@ class UniqueKeyManager:
             ttl_ms = _key_ttl_ms(request) if acks_late else RENEWED_KEY_TTL_MS
             await self._mark(attempt, ttl_ms)
             # Only the program's own `unique_for` may free a key while its task runs.
-            if not acks_late or ttl_ms == DEFAULT_TTL_S * 1000:
+            if not acks_late or ttl_ms == TaskOptions.unique_for * 1000:
                 renew = partial(self._renew_periodically, has_late_marker=has_late_marker)
                 self._background.start_soon(renew, attempt, ttl_ms, renewal)
         except ClientError as error:

@@ -18,6 +18,7 @@ from typing import Final
 
 import trio
 
+from leveret.tasks.worker.attempt_keys import attempt_key
 from leveret.amqp import spec
 from leveret.client import Channel, ClientError, Properties, Unroutable, lowlevel
 from leveret.common.backoff import Backoff
@@ -25,7 +26,6 @@ from leveret.task_protocol.names import LEASE_EXCHANGE
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker.batched_lookup import BatchedLookup, lookup_channel
-from leveret.tasks.worker.duplicates import attempt_key
 from leveret.tasks.worker.held_messages import HeldMessages
 from leveret.tasks.worker.long_work import hold_worker_queue
 from leveret.tasks.worker.request_tracker import RequestTracker

@@ -7,6 +7,7 @@ broker can't refuse a former owner, so after a takeover both workers report.
 from __future__ import annotations
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -16,13 +17,15 @@ from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.lru_cache import LRUCache
-from leveret.tasks.worker.decisions import DeliveryFacts
-from leveret.tasks.worker.duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key
-from leveret.tasks.worker.held_messages import RequeueMessage
+from leveret.tasks.worker.attempt_keys import attempt_key
+from leveret.tasks.worker.decisions import DeliveryFacts, RequeueMessage
+from leveret.tasks.worker.duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter
 from leveret.tasks.worker.receipt import OwnershipScheme, Receipt
-from leveret.tasks.worker.worker_state import WorkerState
 
 from .leases import Leases
+
+if TYPE_CHECKING:
+    from leveret.tasks.worker.worker_state import WorkerState
 
 
 class OwnershipByTaskId(OwnershipScheme):
