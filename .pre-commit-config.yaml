@@ -18,6 +18,12 @@ repos:
         language: system
         pass_filenames: false
         types_or: [python, toml]
+      - id: task-layers
+        name: the task library's layers
+        entry: .venv/bin/lint-imports .ci/task_layers.toml --no-cache
+        language: system
+        pass_filenames: false
+        types_or: [python, toml]
       - id: layout
         name: layout
         entry: .venv/bin/python -m pytest -q tests/test_layout.py

@@ -12,7 +12,7 @@ SHARED := -n auto --dist loadfile
 SIMULATED := tests/chaos/test_simulation.py tests/chaos/test_mutations.py tests/chaos/test_model.py \
 	tests/consensus/test_simulation.py tests/consensus/test_idle_groups.py
 # The other files whose soak tests have a simulated clock.
-SIMULATED_SOAK := tests/tasks/workflows/test_generated.py tests/tasks/test_scheduler_faults.py \
+SIMULATED_SOAK := tests/tasks/workflows/test_generated.py tests/tasks/beat/test_scheduler_faults.py \
 	tests/size/test_size.py tests/node/test_sparse_entries.py tests/management/test_audit.py \
 	tests/client/test_silent_nodes.py tests/links/test_copies.py tests/node/test_stale_routes.py \
 	tests/size/bystanders/test_bystanders.py
@@ -46,8 +46,9 @@ QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/
 	--ignore=tests/cli/test_chaos.py --ignore=tests/testing/test_plugin.py
 # The tests of the optional packages.
 EXTRAS := tests/node/auth_backends tests/testing/test_django_project.py tests/tracing/test_opentelemetry.py \
-	$(patsubst %,tests/tasks/test_%.py,celery_amqp celery_backend django django_worker real_kombu schedules tracing) \
-	$(wildcard tests/tasks/test_outbox*.py)
+	$(patsubst %,tests/tasks/compat/test_%.py,celery_amqp celery_backend real_kombu) \
+	$(wildcard tests/tasks/frameworks/test_django*.py) tests/tasks/beat/test_schedules.py tests/tasks/app/test_tracing.py \
+	$(wildcard tests/tasks/sending/test_outbox*.py)
 # Folders whose tests need npm packages.
 NODE := docs/examples/amqplib tests/management/page
 CLIENTS := $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
@@ -118,6 +119,7 @@ lint: $(VENV)/.installed
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports
+	$(BIN)/lint-imports .ci/task_layers.toml --no-cache
 	$(BIN)/python .ci/check_pins.py .ci/requirements.txt $(VENV)
 
 unit-tests: $(VENV)/.installed
@@ -219,7 +221,7 @@ endef
 
 hooks-newest:
 	.ci/prepare --hooks .venv-newest $(NEWEST_PYTHON)
-	.venv-newest/bin/python $(PYTEST) tests/tasks/test_private_api.py tests/tasks/test_django_worker.py \
+	.venv-newest/bin/python $(PYTEST) tests/tasks/execution/test_private_api.py tests/tasks/frameworks/test_django_worker.py \
 		-k 'not outbox and not at_exit'
 
 unit-3.%:

@@ -25,7 +25,7 @@ MODULES = (
 
 def path_in_wheel(file: Path) -> str:
     """Return a file's path without the folders that are no part of its import path."""
-    return "/".join(part for part in file.parts[1:] if part != "celery_names")
+    return "/".join(file.parts[1:]).replace("compat/celery_names/", "")
 
 
 class ClientFiles(BuildHookInterface):

@@ -2,7 +2,7 @@
 
 Without a C compiler or Python's headers, the package uses the same functions in Python.
 hatchling calls this when it builds, see pyproject.toml. `CC=false` leaves the compiled modules out.
-It also puts the modules of `tasks/celery_names/` at their import paths in a wheel, and adds
+It also puts the modules of `tasks/compat/celery_names/` at their import paths in a wheel, and adds
 `ANCHOR`.
 """
 
@@ -24,7 +24,7 @@ MODULES = {
     "nodes/leveret/amqp/messages.c": "leveret/amqp/_messages.abi3.so",
     "nodes/leveret/protocols/stream/entries.c": "leveret/protocols/stream/_entries.abi3.so",
 }
-CELERY_NAMES = "nodes/leveret/tasks/celery_names"
+CELERY_NAMES = "nodes/leveret/tasks/compat/celery_names"
 ANCHOR = "_leveret_wheel.py"
 ANCHOR_TEXT = '''"""Shows pytest the top level of Leveret's wheel. Nothing imports this module.
 

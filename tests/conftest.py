@@ -15,7 +15,7 @@ from hypothesis.internal.conjecture import providers
 from trio._core import _run as trio_run
 from trio.testing import MockClock
 
-from leveret.tasks.calls import memory_broker
+from leveret.tasks.transport import memory_broker
 from tests.support import changes, measuring, sampling, scheduling
 from tests.support.nodes import LeveretProcess
 

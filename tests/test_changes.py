@@ -20,7 +20,7 @@ from tests.support.imports import ROOT
         ("CHANGELOG.md", "tests/test_docs.py"),
         ("docs/guides/mqtt.md", "tests/protocols/mqtt/test_clients.py"),
         ("docs/guides/other-clients.md", "tests/conformance/test_failover_guides.py"),
-        ("docs/examples/fastapi/exports.py", "tests/tasks/test_fastapi_example.py"),
+        ("docs/examples/fastapi/exports.py", "tests/tasks/frameworks/test_fastapi_example.py"),
         ("nodes/leveret/pytest_plugin/__init__.py", "tests/testing/test_plugin.py"),
         ("tests/cluster/conftest.py", "tests/cluster/test_upgrade.py"),
         ("tests/cluster/test_upgrade.py", "tests/cluster/test_upgrade.py"),

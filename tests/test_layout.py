@@ -94,8 +94,9 @@ def test_each_folder_of_the_namespace_is_a_package_with_its_own_types_marker() -
 
 def test_the_import_rules_see_every_folder() -> None:
     """import-linter skips a folder without `__init__.py`."""
-    skipped = {path.parent.name for path in PRODUCT if not path.with_name("__init__.py").exists()}
-    assert {"leveret", "celery_names"} == skipped
+    own = [path for path in PRODUCT if not path.is_relative_to(CELERY_NAMES)]
+    skipped = {path.parent.name for path in own if not path.with_name("__init__.py").exists()}
+    assert {"leveret"} == skipped
 
 
 def test_no_package_stands_in_both_roots() -> None:
@@ -172,24 +173,6 @@ def test_only_the_broker_builds_batches_and_attaches_consumers() -> None:
     assert guilty == []
 
 
-def test_each_legacy_module_is_imported_by_one_module_of_its_own_package() -> None:
-    # See "Keep an old way" in docs/internals/formats.md.
-    legacy_module = re.compile(r"((leveret\..+?\.)(?:legacy|fallback)\.)\w+")
-    modules = set(map(module, PRODUCT))
-    choosers = defaultdict(set)
-    for path in PRODUCT:
-        importer = f"{module(path)}."
-        if path.stem == "__init__" and path.parent.name in {"legacy", "fallback"}:
-            assert () == imports(path, for_types=True), f"{name(path)} would hide importers"
-        for imported in modules.intersection(imports(path, for_types=True)):
-            if (found := legacy_module.match(imported)) and not importer.startswith(found[1]):
-                assert importer.startswith(found[2]), f"{name(path)} imports {imported}"
-                choosers[found[0]].add(name(path))
-
-    assert choosers
-    assert {} == {old: paths for old, paths in choosers.items() if len(paths) > 1}
-
-
 QUEUES = [path for path in PRODUCT if module(path).startswith("leveret.broker.queues.")]
 
 
@@ -247,22 +230,18 @@ def test_tasks_use_no_private_name_of_the_client() -> None:
     ]
 
 
-def test_celery_names_holds_what_neither_leveret_nor_its_manual_uses() -> None:
-    entry = re.compile(r"leveret\.tasks\.(\w+)")
-    celerys = {module(path).split(".")[2] for path in CELERY_NAMES.rglob("*.py")}
-    own_files = [path for path in PRODUCT if not path.is_relative_to(CELERY_NAMES)]
-    own = set(entry.findall(" ".join(map(module, own_files))))
-    used = {"__main__"}
-    for page in (ROOT / "docs/guides").glob("*.md"):
-        used.update(entry.findall(page.read_text(encoding="utf-8")))
-    for path in own_files:
-        imported = set(entry.findall(" ".join(imports(path, for_types=True))))
-        if module(path) == "leveret.tasks":
-            imported -= celerys  # as in Celery, some are attributes of the package
-        used |= imported - set(entry.findall(module(path)))
+def test_only_the_package_itself_imports_celerys_names() -> None:
+    """import-linter can't see them, and importing one through `compat` would load it twice."""
+    celerys = {module(path) for path in CELERY_NAMES.rglob("*.py")}
+    importers = {
+        name(path)
+        for path in PRODUCT
+        for imported in imports(path, for_types=True)
+        if "compat.celery_names" in imported
+        or (imported in celerys and not path.is_relative_to(CELERY_NAMES))
+    }
 
-    assert set() == own - used, "move it to tasks/celery_names/"
-    assert set() == used & {*celerys, CELERY_NAMES.name}, "move it out of tasks/celery_names/"
+    assert importers == {"nodes/leveret/tasks/__init__.py"}
 
 
 def test_only_the_client_imports_its_private_names() -> None:
@@ -409,7 +388,7 @@ def test_the_source_of_pysyncobj_matches_the_pinned_hash() -> None:
 def test_every_module_is_imported_by_another_or_is_an_entry() -> None:
     imported = {found for path in ALL_CODE for found in imports(path, for_types=True)} | entries()
     # Programs import these, by Celery's and kombu's names.
-    listed = (ROOT / "tests/tasks/test_names.py").read_text(encoding="utf-8")
+    listed = (ROOT / "tests/tasks/compat/test_names.py").read_text(encoding="utf-8")
     for package, rest in re.findall(r"^(celery|kombu)([.\w]*):$", listed, re.MULTILINE):
         imported.add(f"leveret.tasks{'.kombu' if package == 'kombu' else ''}{rest}")
 

@@ -14,7 +14,7 @@ import pytest
 from leveret.cli.tasks import supervisor
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.worker.crash_journal import CrashJournal
+from leveret.tasks.worker.attempts.crash_journal import CrashJournal
 
 FARM = """
 import ctypes, os, signal, time
@@ -145,8 +145,8 @@ def test_a_task_does_not_run_again_if_its_caller_has_the_result(farm, name):
         "import time\n"
         "from leveret.tasks.worker import direct_reply\n"
         "from leveret.tasks.worker.pools import thread_pool\n"
-        "from leveret.tasks.worker.prefetch import AdaptivePrefetch\n"
-        "from leveret.tasks.worker.crash_journal import CrashJournal\n"
+        "from leveret.tasks.worker.intake.prefetch import AdaptivePrefetch\n"
+        "from leveret.tasks.worker.attempts.crash_journal import CrashJournal\n"
         "direct_reply.STORE_DELAY_S = thread_pool.STORE_DELAY_S = 600.0\n"
         "direct_reply.was_called_recently = bool\n"
         "AdaptivePrefetch.extra_count = 100\n"

@@ -24,7 +24,7 @@ from leveret import testing
 from leveret.client import Channel, blocking, connect, sockets
 from leveret.node.configuration.sections import ConsensusSection
 from leveret.tasks import App
-from leveret.tasks.worker.timing import NEWS_TIMEOUT_S
+from leveret.tasks.worker.attempts.timing import NEWS_TIMEOUT_S
 from leveret.testing.blocking import broker
 from leveret.testing.disk import MemoryDisk
 from leveret.testing.tasks import worker

@@ -13,7 +13,7 @@ from leveret.management.http import result_scans, stored_results, task_watches
 from leveret.storage import DamagedEntry
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks.endpoint.result_cache import describe_run, state_message
+from leveret.tasks.results.cache import describe_run, state_message
 from tests.support.http_api import managed
 from tests.support.management.results import FOX, store
 

@@ -11,8 +11,8 @@ from leveret.amqp.system_queues import SYSTEM_ARGUMENT, system_mark
 from leveret.broker.policies.system_queues import kind_by_declaration
 from leveret.client import Properties, PublishRefused, connect
 from leveret.task_protocol.lifetimes import CHORD_START_ARGUMENT
-from leveret.tasks.calls.dynamic_schedule import schedule_queue
-from leveret.tasks.calls.planner import chord_parts_queue
+from leveret.tasks.app.dynamic_schedule import schedule_queue
+from leveret.tasks.sending.planner import chord_parts_queue
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.support.management.workflows import RUNS, Shop, shop_on

@@ -4,7 +4,7 @@ The bounds are numbers, because a bound that imports the product's constant grow
 the product is much faster than promised, they are lower, so that twice the time still fails.
 
 Promise 9 is in tests/client/test_silent_nodes.py, and the times of a task's takeover are in
-tests/tasks/test_former_owners.py.
+tests/tasks/worker/test_former_owners.py.
 """
 
 from __future__ import annotations

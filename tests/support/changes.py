@@ -40,7 +40,7 @@ ALSO_TESTED_BY = {
     "docs/": ("tests/test_docs.py",),
     "docs/examples/": ("tests/conformance/test_examples.py", "tests/test_deploying.py"),
     "docs/examples/amqplib/": ("tests/conformance/test_clients.py", "tests/foreign"),
-    "docs/examples/fastapi/": ("tests/tasks/test_fastapi_example.py",),
+    "docs/examples/fastapi/": ("tests/tasks/frameworks/test_fastapi_example.py",),
     "docs/examples/sensors/": ("tests/foreign/test_sensors.py",),
     "docs/examples/tasks/": ("tests/foreign/test_tasks.py",),
     ".ci/": ("tests/test_package.py",),

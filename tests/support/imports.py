@@ -9,14 +9,14 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SOURCE_ROOTS = [ROOT / "cluster", ROOT / "nodes"]
-CELERY_NAMES = ROOT / "nodes/leveret/tasks/celery_names"
+CELERY_NAMES = ROOT / "nodes/leveret/tasks/compat/celery_names"
 
 
 @cache
 def module(path: Path) -> str:
     """Return the dotted name that `path` is imported by."""
     if path.is_relative_to(CELERY_NAMES):
-        path = CELERY_NAMES.parent / path.relative_to(CELERY_NAMES)
+        path = CELERY_NAMES.parents[1] / path.relative_to(CELERY_NAMES)
     root = next(root for root in [*SOURCE_ROOTS, ROOT] if path.is_relative_to(root))
     parts = path.relative_to(root).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)

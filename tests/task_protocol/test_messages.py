@@ -9,10 +9,10 @@ from leveret.task_protocol import clock, states
 from leveret.task_protocol.calls import call_message
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta, revoked_message
-from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.protocol.message import Request, encode
 from leveret.tasks.protocol.stored_errors import exception_to_dict
+from leveret.tasks.results.cache import state_message
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -9,7 +9,7 @@ from leveret.broker.connections.connection import ConnectionActor
 from leveret.client.core.wire import Wire
 from leveret.consensus.state.applier import EntryApplier
 from leveret.storage import Journal
-from leveret.tasks.worker.prefetch import AdaptivePrefetch
+from leveret.tasks.worker.intake.prefetch import AdaptivePrefetch
 
 ROUNDS = 5
 COUNTED = {

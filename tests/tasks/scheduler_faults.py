@@ -23,8 +23,8 @@ from trio.testing import MockClock
 
 from leveret.client import ConnectionClosed, connect, sockets
 from leveret.tasks import App, Task
+from leveret.tasks.app.dynamic_schedule import DynamicSchedule
 from leveret.tasks.beat import Beat
-from leveret.tasks.calls.dynamic_schedule import DynamicSchedule
 from leveret.testing import cluster
 from tests.tasks.kills import EPOCH
 

@@ -15,8 +15,8 @@ from leveret.tasks import App, current_app, signals
 from leveret.tasks.app import base
 from leveret.tasks.contrib.testing.worker import start_worker
 from leveret.tasks.exceptions import NotRegistered
-from leveret.tasks.runtime import current
 from leveret.tasks.schedules import crontab
+from leveret.tasks.support import current
 from tests.support.waiting import WITHIN_S
 
 MODULE = """

@@ -17,7 +17,7 @@ from leveret.client import Consumer, Producer, Properties, connect
 from leveret.client.tracing import destination_name, processing
 from leveret.node import span_export
 from leveret.tasks import App
-from leveret.tasks.routing import Exchange, Queue
+from leveret.tasks.protocol.routing import Exchange, Queue
 from leveret.tasks.tracing import instrument, uninstrument
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed

@@ -14,16 +14,22 @@ A worker is started by `leveret worker -A proj`.
 """
 
 import os
-from pathlib import Path as _Path
 from typing import Final
 
 from leveret.client import eventlet_support as _eventlet_support  # noqa: F401 - before trio
 from leveret.task_protocol.ids import new_id as uuid
 
-from . import canvas, stamps  # noqa: F401
+from . import stamps  # noqa: F401
 from .app import App, bugreport, periodic_task, shared_task
-from .bulk import FailedCalls, WorkflowRuns
-from .canvas import (
+from .app.bulk import FailedCalls, WorkflowRuns
+from .app.task import Task
+from .compat.celery_alias import install_as_celery
+from .config.limits import Limit
+from .protocol.routing import Broadcast, Exchange, Queue
+from .results.handles import AsyncResult, EagerResult, GroupResult, ResultSet
+from .results.join_guard import allow_join_result
+from .results.updates import Update, Updates
+from .sending.canvas import (
     chain,
     chord,
     chunks,
@@ -33,24 +39,24 @@ from .canvas import (
     xmap,
     xstarmap,
 )
-from .compat.celery_alias import install_as_celery
-from .config.limits import Limit
-from .endpoint.updates import Update, Updates
-from .result import AsyncResult, EagerResult, GroupResult, ResultSet
-from .results.join_guard import allow_join_result
-from .routing import Broadcast, Exchange, Queue
-from .runtime.current import current_app, current_task
-from .signature import Signature, signature
+from .sending.signature import Signature, signature
+from .support.celery_names import further_path as _further_path
+from .support.current import current_app, current_task
 from .support.version import version_info_t
-from .task import Task
 
-# In a checkout, the modules that exist only for Celery's import paths have a folder of their own.
-# A wheel has them right here, because type checkers and editors don't follow `__path__`.
-if (_celery_names := _Path(__file__).with_name("celery_names")).is_dir():
-    __path__.append(str(_celery_names))
+__path__ += _further_path(__name__)
 
-# `log` is left out of `__all__`, because `import *` would replace a program's own `log`.
-from . import execute, local, log, messaging, registry  # type: ignore[attr-defined]  # noqa: F401
+# As in Celery, these modules are attributes of the package. `log` is left out of `__all__`,
+# because `import *` would replace a program's own `log`.
+from . import (  # type: ignore[attr-defined]  # noqa: E402, F401
+    canvas,
+    execute,
+    local,
+    log,
+    messaging,
+    registry,
+    result,
+)
 
 Celery = App
 

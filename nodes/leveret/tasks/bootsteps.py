@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from leveret.client import Message
 
-    from .routing import Queue
+    from .protocol.routing import Queue
 
 
 log = logging.getLogger("leveret.tasks.worker")

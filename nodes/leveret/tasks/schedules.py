@@ -29,7 +29,7 @@ from .config.crontab_fields import (
 )
 from .exceptions import ImproperlyConfigured
 from .protocol.message import to_utc
-from .runtime.current import current_app
+from .support.current import current_app
 from .support.time_math import humanize_seconds, maybe_make_aware, remaining
 
 if TYPE_CHECKING:

@@ -20,13 +20,13 @@ from weakref import WeakSet, WeakValueDictionary, finalize
 
 from . import signals
 from .app.base import _apps
-from .calls.outbox import OUTBOX_TABLE_NAME, log
-from .calls.outbox.relay import OutboxRelay
-from .calls.outbox.rows import Uncommitted, serialize_call
-from .calls.outbox.sender import OutboxSender
-from .calls.outbox.starts import Search, search_providers
-from .calls.outbox.table import Row
 from .exceptions import ImproperlyConfigured
+from .sending.outbox import OUTBOX_TABLE_NAME, log
+from .sending.outbox.relay import OutboxRelay
+from .sending.outbox.rows import Uncommitted, serialize_call
+from .sending.outbox.sender import OutboxSender
+from .sending.outbox.starts import Search, search_providers
+from .sending.outbox.table import Row
 
 try:
     from sqlalchemy import (
@@ -53,7 +53,7 @@ except ImportError:
         "this outbox needs SQLAlchemy 2: pip install 'sqlalchemy>=2'"
     ) from None
 
-from .calls.outbox.sqlalchemy_table import (
+from .sending.outbox.sqlalchemy_table import (
     Database,
     EngineTable,
     SessionTable,
@@ -69,9 +69,9 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import scoped_session
 
     from .app import App
-    from .result import AsyncResult
-    from .signature import Signature
-    from .task import Task
+    from .app.task import Task
+    from .results.handles import AsyncResult
+    from .sending.signature import Signature
 
     AnySession = Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any]
 

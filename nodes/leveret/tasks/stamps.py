@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from .canvas import Chain, Chord, Group, StampingVisitor
-from .signature import Signature, as_list, signature
+from .sending.canvas import Chain, Chord, Group, StampingVisitor
+from .sending.signature import Signature, as_list, signature
 
 STAMP_NAMES_OPTION: Final = "stamped_headers"
 Stamps = dict[str, Any]

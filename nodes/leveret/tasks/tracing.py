@@ -21,9 +21,9 @@ from leveret.task_protocol.histories.names import QUEUE_PREFIX as WORKFLOWS
 from leveret.task_protocol.names import RESULT_STREAM
 
 from . import signals, states
-from .endpoint.result_queue import DIRECT_REPLY_QUEUE
 from .exceptions import ImproperlyConfigured
-from .runtime.current import current_call
+from .results.queue import DIRECT_REPLY_QUEUE
+from .support.current import current_call
 
 try:
     from opentelemetry import context, propagate, trace

@@ -16,8 +16,8 @@ from leveret.client.core.message import BaseMessage
 from leveret.client.core.sessions import Session
 from leveret.tasks import states
 from leveret.tasks.execution import runner
+from leveret.tasks.execution.runnable import RunnableTask
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.runtime.runnable import RunnableTask
 
 from .workflows import killing
 

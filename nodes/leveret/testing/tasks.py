@@ -25,12 +25,12 @@ from leveret.client import ClientError
 from leveret.task_protocol import clock
 from leveret.tasks import App, signals
 from leveret.tasks.app import base
-from leveret.tasks.endpoint.background import background_nursery
-from leveret.tasks.endpoint.endpoint import Endpoint
-from leveret.tasks.endpoint.shared_loop import use_running_loop
-from leveret.tasks.endpoint.urls import LOGIN_SETTINGS
-from leveret.tasks.runtime import current
-from leveret.tasks.support.discovery import has_django
+from leveret.tasks.app.discovery import has_django
+from leveret.tasks.config.urls import LOGIN_SETTINGS
+from leveret.tasks.support import current
+from leveret.tasks.support.shared_loop import use_running_loop
+from leveret.tasks.transport.background import background_nursery
+from leveret.tasks.transport.endpoint import Endpoint
 from leveret.tasks.worker import Worker
 from leveret.tasks.worker.start_up import start_up_for_test
 
@@ -259,7 +259,7 @@ async def _run_worker(
             "leveret.tasks.worker.pools.thread_pool.run_sync_in_thread",
             _run_in_thread_holding_clock,
         ),
-        patch("leveret.tasks.endpoint.shared_loop.wait_for_job", _wait_holding_clock),
+        patch("leveret.tasks.support.shared_loop.wait_for_job", _wait_holding_clock),
         # Make idle threads exit at once, because the virtual clock wouldn't wait for their timeout.
         patch("leveret.tasks.worker.pools.thread_pool.IDLE_TIMEOUT_S", 0),
         killing(kill),

@@ -19,7 +19,7 @@ from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import Operation
 from leveret.task_protocol.events import EXCHANGE
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks.calls.planner import chord_parts_queue
+from leveret.tasks.sending.planner import chord_parts_queue
 from tests.support.browser import Visitor, needs_browser, visited
 from tests.support.management.results import FOX, store
 

@@ -18,7 +18,8 @@ from urllib.parse import parse_qsl
 import trio
 
 from leveret.client import blocking, connect
-from leveret.tasks import App, bulk
+from leveret.tasks import App
+from leveret.tasks.app import bulk
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 from tests.size.aging.farm import make_app

@@ -5,7 +5,7 @@ from __future__ import annotations
 from leveret.client import Channel
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks.endpoint.result_cache import describe_run, state_message
+from leveret.tasks.results.cache import describe_run, state_message
 
 FOX = {"exc_type": "ValueError", "exc_message": ["a fox"]}
 

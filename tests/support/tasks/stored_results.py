@@ -6,7 +6,7 @@ from leveret import client
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, states
-from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.results.cache import state_message
 
 
 def another_process(url: str) -> App:

@@ -18,12 +18,11 @@ from leveret.client import Properties
 from leveret.task_protocol import clock
 from leveret.tasks.config import dialects
 from leveret.tasks.config.settings import CELERY_DEFAULTS, DEFAULTS
-from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.exceptions import Retry
+from leveret.tasks.execution import follow_ups, runnable
 from leveret.tasks.execution.runner import Replaced, run_task
 from leveret.tasks.protocol import message
-from leveret.tasks.runtime import runnable
-from leveret.tasks.worker import follow_ups
+from leveret.tasks.transport.blocking_transport import BlockingTransport
 from tests.tasks.oracle.comparison import CELERY
 
 NOW = datetime(2030, 3, 31, 0, 30, tzinfo=UTC)

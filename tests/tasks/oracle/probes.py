@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from click.testing import CliRunner
 
-from leveret.tasks.control import flatten_reply
+from leveret.tasks.app.control import flatten_reply
 from leveret.tasks.worker.control import CUSTOM_COMMANDS
 from tests.tasks.oracle.comparison import CELERY, Comparison
 from tests.tasks.oracle.offline import offline

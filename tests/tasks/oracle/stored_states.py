@@ -8,7 +8,7 @@ from celery import Celery, states
 from celery.backends.cache import CacheBackend
 
 from leveret.tasks.backends.celery_backend import LeveretBackend
-from leveret.tasks.calls.memory_broker import memory_url
+from leveret.tasks.transport.memory_broker import memory_url
 from tests.tasks.oracle.comparison import CELERY, Comparison
 
 STEPS = ["PENDING", "STARTED", "PROGRESS", "RETRY", "FAILURE", "REVOKED", "SUCCESS", "forget"]

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from leveret.tasks import signals
-from leveret.tasks.runtime.current import current_call
+from leveret.tasks.support.current import current_call
 from leveret.tasks.workflows import TimedOut, current_step
 from tests.tasks.workflows.lives import workers
 

@@ -15,7 +15,7 @@ import trio
 
 from leveret.task_protocol.histories import records
 from leveret.tasks import chord, group
-from leveret.tasks.endpoint.blocking_transport import BlockingTransport
+from leveret.tasks.transport.blocking_transport import BlockingTransport
 from leveret.tasks.workflows.calls import arguments_text, digest
 from tests.support.management.workflows import RUNS, serving
 

@@ -388,7 +388,7 @@ async def test_a_function_whose_worker_died_is_repeated_after_a_cancel(
 
 async def test_a_run_starts_when_the_transaction_commits(app, leveret_worker, monkeypatch):
     on_commit = {}
-    monkeypatch.setattr("leveret.tasks.calls.outbox.on_commit._outboxes", [])
+    monkeypatch.setattr("leveret.tasks.sending.outbox.on_commit._outboxes", [])
     monkeypatch.setattr(
         "django.db.transaction.on_commit", lambda send, using: on_commit.update({using: send})
     )

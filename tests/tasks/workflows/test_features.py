@@ -10,7 +10,7 @@ import trio
 from leveret.client import Properties, connect
 from leveret.task_protocol.histories import names
 from leveret.task_protocol.histories.records import Signal, StepDone
-from leveret.tasks.routing import Exchange, Queue
+from leveret.tasks.protocol.routing import Exchange, Queue
 from leveret.tasks.workflows import Cancelled, NoAnswer, UnknownRun, messages, wakeup_consumer
 from leveret.testing.tasks import worker
 

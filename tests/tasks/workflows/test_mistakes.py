@@ -11,8 +11,8 @@ import trio
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Reopen, Start
 from leveret.tasks import chord, group
-from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.transport.blocking_transport import BlockingTransport
 from leveret.tasks.workflows import diagnostics
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")

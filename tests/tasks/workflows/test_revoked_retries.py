@@ -5,8 +5,8 @@ from functools import partial
 import pytest
 import trio
 
-from leveret.tasks.endpoint.revocations import revoke
 from leveret.tasks.exceptions import TaskRevokedError
+from leveret.tasks.transport.revocations import revoke
 from leveret.testing.tasks import worker
 from tests.support.management.workflows import RUNS, serving
 

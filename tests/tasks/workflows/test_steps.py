@@ -16,9 +16,9 @@ import pytest
 import trio
 
 from leveret.tasks import signals
-from leveret.tasks.endpoint.result_cache import decoded_result
 from leveret.tasks.execution.step_errors import PickledByState
 from leveret.tasks.protocol import serialization
+from leveret.tasks.results.cache import decoded_result
 from leveret.tasks.utils.log import get_task_logger
 from leveret.tasks.workflows import current_step
 from leveret.tasks.workflows.calls import arguments_text, qualified_name

@@ -6,7 +6,7 @@ from contextvars import ContextVar
 import pytest
 import trio
 
-from leveret.tasks.runtime import tenants
+from leveret.tasks.support import tenants
 from leveret.tasks.workflows import UnknownRun, current_step, workflow
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -112,7 +112,7 @@ async def test_a_start_after_the_commit_has_the_tenant_of_its_call(
     app, order, leveret_worker, monkeypatch
 ):
     on_commit = []
-    monkeypatch.setattr("leveret.tasks.calls.outbox.on_commit._outboxes", [])
+    monkeypatch.setattr("leveret.tasks.sending.outbox.on_commit._outboxes", [])
     monkeypatch.setattr(
         "django.db.transaction.on_commit", lambda send, using: on_commit.append(send)
     )

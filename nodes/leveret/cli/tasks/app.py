@@ -30,10 +30,10 @@ from leveret.tasks.app import URL_ENV_VARIABLES
 from leveret.tasks.app.base import CONFIG_MODULE_ENV_VARIABLE
 from leveret.tasks.app.loader import APP_ENV_VARIABLE, find_app
 from leveret.tasks.compat.celery_alias import install_if_requested
-from leveret.tasks.endpoint.publish_planner import UnsendableCall
 from leveret.tasks.exceptions import CeleryError, OperationalError
-from leveret.tasks.runtime.current import current_app, has_current
-from leveret.tasks.utils.nodenames import default_nodename
+from leveret.tasks.protocol.worker_names import default_nodename
+from leveret.tasks.support.current import current_app, has_current
+from leveret.tasks.transport.publish_planner import UnsendableCall
 
 F = TypeVar("F", bound=Callable[..., object])
 

@@ -23,8 +23,8 @@ from leveret.cli.tasks.app import (
 )
 from leveret.node.plurals import Count
 from leveret.tasks import App
+from leveret.tasks.app.control import flatten_reply
 from leveret.tasks.config import dialects
-from leveret.tasks.control import flatten_reply
 from leveret.tasks.worker.control import COMMANDS, CUSTOM_COMMANDS
 
 T = TypeVar("T")

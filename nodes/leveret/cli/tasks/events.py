@@ -37,7 +37,6 @@ from leveret.task_protocol.events import (
 )
 from leveret.tasks import App, states
 from leveret.tasks.config.configuration import import_by_name
-from leveret.tasks.events.snapshot import evcam
 
 REFRESH_INTERVAL_S: Final = 0.25
 _COLORS: Final = {
@@ -106,6 +105,7 @@ def events(
         if camera:
             with translate_project_errors():
                 chosen = import_by_name(camera)
+            evcam = import_by_name("leveret.tasks.events.snapshot:evcam")
             evcam(chosen, freq=frequency, app=app)
             return
         is_live = not dump and not as_json and sys.stdout.isatty()

@@ -15,9 +15,9 @@ from leveret.cli.tasks.app import translate_project_errors
 from leveret.node.logs import set_up_logging
 from leveret.tasks import App, signals
 from leveret.tasks.app.log import ConfiguredFormatter, has_handler
+from leveret.tasks.app.task_logger import get_logger, task_logger
 from leveret.tasks.config import dialects
-from leveret.tasks.utils.log import get_logger, task_logger
-from leveret.tasks.worker.log_file import LogFile, LogFileHandler
+from leveret.tasks.worker.pools.log_file import LogFile, LogFileHandler
 
 LEVEL_NAMES: Final = frozenset({"DEBUG", "INFO", "WARN", "WARNING", "ERROR", "CRITICAL", "FATAL"})
 

@@ -27,8 +27,8 @@ import trio
 from leveret.cli.exits import InternalFailure
 from leveret.client import ClientError
 from leveret.common.backoff import doubled
-from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
-from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
+from leveret.tasks.worker.attempts.crash_journal import CrashJournal, CrashReport
+from leveret.tasks.worker.attempts.poison_tasks import connect_and_publish_crash_report
 from leveret.tasks.worker.pools.child_process import ignore_stop_signals
 from leveret.tasks.worker.pools.processes import describe_exit
 

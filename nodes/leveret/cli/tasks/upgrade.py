@@ -13,8 +13,8 @@ from leveret.client.blocking import connect
 from leveret.node.plurals import Count
 from leveret.tasks import App
 from leveret.tasks.config.settings import canonical_name
-from leveret.tasks.endpoint.blocking_transport import declare_bound_queue
-from leveret.tasks.endpoint.urls import broker_urls
+from leveret.tasks.config.urls import broker_urls
+from leveret.tasks.transport.blocking_transport import declare_bound_queue
 
 
 @click.command()

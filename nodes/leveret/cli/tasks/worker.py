@@ -49,14 +49,14 @@ from leveret.tasks.beat import Beat
 from leveret.tasks.compat.celery_alias import AS_CELERY_ENV_VARIABLE
 from leveret.tasks.compat.worker_internals import check_result_backend
 from leveret.tasks.config import dialects
-from leveret.tasks.endpoint.async_transport import connect_with_retry
-from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
+from leveret.tasks.config.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
 from leveret.tasks.support import gevent_loop
+from leveret.tasks.transport.async_transport import connect_with_retry
 from leveret.tasks.worker import Worker
-from leveret.tasks.worker.autoscale import parse_bounds
-from leveret.tasks.worker.log_file import LogFile
 from leveret.tasks.worker.pools import GEVENT, SOLO, greenlets
+from leveret.tasks.worker.pools.autoscale import parse_bounds
 from leveret.tasks.worker.pools.child_process import print_stacks_on_crash
+from leveret.tasks.worker.pools.log_file import LogFile
 from leveret.tasks.worker.start_up import start_up
 
 log = logging.getLogger("leveret.tasks")

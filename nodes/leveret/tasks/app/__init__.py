@@ -1,9 +1,10 @@
-"""The `App` class and the other names that programs import from `celery.app`."""
+"""What a program defines and calls: `App`, `Task`, logging and remote control."""
 
 from __future__ import annotations
 
-from leveret.tasks.runtime.context import pop_current_task, push_current_task
-from leveret.tasks.runtime.current import app_or_default, current_app, disable_trace, enable_trace
+from leveret.tasks.execution.context import pop_current_task, push_current_task
+from leveret.tasks.support.celery_names import further_path
+from leveret.tasks.support.current import app_or_default, current_app, disable_trace, enable_trace
 
 from .base import (
     INCLUDE_ENV_VARIABLE,
@@ -34,6 +35,7 @@ __all__ = [
     "shared_task",
 ]
 
+__path__ += further_path(__name__)
 default_app = current_app
 
 

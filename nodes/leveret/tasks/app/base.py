@@ -32,41 +32,45 @@ from typing import (
 from weakref import WeakSet
 
 from leveret.tasks import signals
-from leveret.tasks.backends.base import Backend
+from leveret.tasks.app import discovery
 from leveret.tasks.bootsteps import Step
-from leveret.tasks.calls.destinations import destination_for
-from leveret.tasks.calls.dynamic_schedule import DynamicSchedule
-from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
-from leveret.tasks.calls.sender import Sender
 from leveret.tasks.config import dialects
 from leveret.tasks.config.annotations import find_annotations
 from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
 from leveret.tasks.config.limits import Limit, read_shared_limits
 from leveret.tasks.config.task_options import warn_about_dropped_options, warn_about_options
 from leveret.tasks.config.timezones import app_timezone
-from leveret.tasks.control import Control
-from leveret.tasks.endpoint import Endpoint
-from leveret.tasks.endpoint.unique_keys import key_text
 from leveret.tasks.exceptions import NotRegistered
 from leveret.tasks.execution import eager
 from leveret.tasks.execution.builtin_tasks import BUILTIN_TASKS
-from leveret.tasks.result import AsyncResult, GroupResult, ResultSet
-from leveret.tasks.runtime import tenants
-from leveret.tasks.runtime.current import (
+from leveret.tasks.execution.lifespan import Hook, Lifespan
+from leveret.tasks.results.handles import AsyncResult, GroupResult, ResultSet
+from leveret.tasks.sending.destinations import destination_for
+from leveret.tasks.sending.sender import Sender
+from leveret.tasks.sending.signature import Signature, register_stamper, signature
+from leveret.tasks.signals import Once
+from leveret.tasks.stamps import stamp
+from leveret.tasks.support import tenants
+from leveret.tasks.support.current import (
     current_app,
     current_task,
     is_current,
     set_current,
     set_default_factory,
 )
-from leveret.tasks.runtime.lifespan import Hook, Lifespan
-from leveret.tasks.signals import Once
-from leveret.tasks.signature import Signature, register_stamper, signature
-from leveret.tasks.stamps import stamp
-from leveret.tasks.support import discovery
 from leveret.tasks.support.unused_keywords import check_unused, warn_of_unknown
 from leveret.tasks.support.version import version
-from leveret.tasks.task import (
+from leveret.tasks.transport import Endpoint
+from leveret.tasks.transport.memory_broker import is_memory_url, memory_url
+from leveret.tasks.transport.unique_keys import key_text
+from leveret.tasks.workflows import Flow, Workflow
+from leveret.tasks.workflows.options import Duration
+
+from .backend import Backend
+from .control import Control
+from .dynamic_schedule import DynamicSchedule
+from .log import Logging
+from .task import (
     BatchTaskDecorator,
     BoundTaskDecorator,
     PendingTask,
@@ -75,10 +79,6 @@ from leveret.tasks.task import (
     rebase_task,
     task_from_function,
 )
-from leveret.tasks.workflows import Flow, Workflow
-from leveret.tasks.workflows.options import Duration
-
-from .log import Logging
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -594,7 +594,7 @@ class App(Endpoint):
         Raises:
             ImproperlyConfigured: a setting or a file is missing or invalid.
         """
-        from leveret.tasks import security  # noqa: PLC0415 - most apps don't need it
+        from leveret.tasks.protocol import signing as security  # noqa: PLC0415 - most apps don't need it
 
         security.register_auth_serializer(
             self.conf,

@@ -13,9 +13,9 @@ from typing import Final
 
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.support.discovery import alias_main_module, main_module_name
 
 from . import App
+from .discovery import alias_main_module, main_module_name
 
 __all__ = ["APP_ENV_VARIABLE", "alias_main_module", "find_app", "import_path_of"]
 

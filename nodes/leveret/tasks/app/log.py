@@ -8,9 +8,10 @@ from logging.handlers import WatchedFileHandler
 from typing import Any, Final
 
 from leveret.tasks import signals
-from leveret.tasks.runtime.current import current_call
+from leveret.tasks.support.current import current_call
 from leveret.tasks.support.unused_keywords import check_unused
-from leveret.tasks.utils.log import ColorFormatter, LoggingProxy, get_logger, mlevel, task_logger
+
+from .task_logger import ColorFormatter, LoggingProxy, get_logger, mlevel, task_logger
 
 __all__ = ["Logging", "TaskFormatter"]
 

@@ -33,23 +33,17 @@ from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
 from leveret.task_protocol.periodic import PeriodicStatus
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import signals, states
-from leveret.tasks.calls import unique
-from leveret.tasks.calls.destinations import Capture
-from leveret.tasks.calls.dynamic_schedule import (
+from leveret.tasks.app.dynamic_schedule import (
     decode_schedule_message,
     schedule_batch,
     schedule_queue,
 )
-from leveret.tasks.calls.message_builder import after_publish_notifier, sent_events
-from leveret.tasks.endpoint import unique_keys
-from leveret.tasks.endpoint.async_bridge import run_in_thread
-from leveret.tasks.endpoint.async_transport import declare_bound_queue
-from leveret.tasks.endpoint.batch import OutgoingBatch
-from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.protocol.message import to_utc
+from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.protocol.times import check_time, check_time_options
-from leveret.tasks.routing import Queue
+from leveret.tasks.results.cache import state_message
 from leveret.tasks.schedules import (
     BaseSchedule,
     as_schedule,
@@ -58,7 +52,13 @@ from leveret.tasks.schedules import (
     has_fixed_times,
     maybe_schedule,
 )
-from leveret.tasks.signature import Signature
+from leveret.tasks.sending import unique
+from leveret.tasks.sending.destinations import Capture
+from leveret.tasks.sending.message_builder import after_publish_notifier, sent_events
+from leveret.tasks.sending.signature import Signature
+from leveret.tasks.support.async_bridge import run_in_thread
+from leveret.tasks.transport import unique_keys
+from leveret.tasks.transport.async_transport import declare_bound_queue
 from leveret.tasks.workflows.lock import NO_TIMEOUT_CONSUMER_ARGUMENTS
 
 from .lock import RETAKE_INTERVAL_S, hold_lock
@@ -76,7 +76,7 @@ from .status import StatusReporter
 if TYPE_CHECKING:
     from leveret.client import Channel, Deliveries, Message
     from leveret.tasks.app import App
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
+    from leveret.tasks.transport.async_transport import AsyncTransport
 
 log = logging.getLogger("leveret.tasks.beat")
 

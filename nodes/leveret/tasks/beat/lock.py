@@ -12,13 +12,13 @@ from leveret.amqp.spec import CONNECTION_FORCED
 from leveret.client import ClientError, ConnectionClosed, ConnectionLost, lowlevel
 from leveret.client.errors import is_transient
 from leveret.extensions.liveness import KEEP_ALIVES_ARGUMENT
-from leveret.tasks.endpoint.async_transport import RETRY_DELAY_S, is_closed
+from leveret.tasks.transport.async_transport import RETRY_DELAY_S, is_closed
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.routing import Queue
+    from leveret.tasks.protocol.routing import Queue
+    from leveret.tasks.transport.async_transport import AsyncTransport
 
 log = logging.getLogger("leveret.tasks.beat")
 

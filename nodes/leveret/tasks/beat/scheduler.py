@@ -23,11 +23,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self
 from leveret.tasks import signals
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.config.dialects import may_log_values
-from leveret.tasks.endpoint.given_connections import require_own_broker
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.runtime.current import app_or_default
 from leveret.tasks.schedules import maybe_schedule
+from leveret.tasks.support.current import app_or_default
 from leveret.tasks.support.unused_keywords import check_unused
+from leveret.tasks.transport.given_connections import require_own_broker
 
 if TYPE_CHECKING:
     from leveret.tasks import App

@@ -15,13 +15,13 @@ import msgspec
 import trio
 
 from leveret.task_protocol.periodic import STATUS_HEADER, PeriodicStatus
-from leveret.tasks.calls.dynamic_schedule import schedule_batch
-from leveret.tasks.endpoint.batch import OutgoingBatch
+from leveret.tasks.app.dynamic_schedule import schedule_batch
+from leveret.tasks.protocol.batch import OutgoingBatch
 
 if TYPE_CHECKING:
     from leveret.client import Message
     from leveret.tasks.app import App
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
+    from leveret.tasks.transport.async_transport import AsyncTransport
 
 log = logging.getLogger("leveret.tasks.beat")
 

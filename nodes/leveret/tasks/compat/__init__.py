@@ -1,1 +1,1 @@
-"""Adapters for an installed Celery or kombu, and for hooks that expect their own thread."""
+"""Celery mode, and what only imitates Celery or kombu. No other folder imports it."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.tasks.config import dialects
 from leveret.tasks.config.dialects import missing_internal
 from leveret.tasks.config.settings import CELERY_DEFAULTS
-from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
+from leveret.tasks.config.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:

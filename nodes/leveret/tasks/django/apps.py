@@ -6,8 +6,8 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.db.backends.signals import connection_created
 
-from leveret.tasks.calls.outbox.on_commit import register_outbox
-from leveret.tasks.calls.outbox.starts import search_providers
+from leveret.tasks.sending.outbox.on_commit import register_outbox
+from leveret.tasks.sending.outbox.starts import search_providers
 
 
 class LeveretConfig(AppConfig):

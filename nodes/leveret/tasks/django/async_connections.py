@@ -22,9 +22,10 @@ from django.db.backends.signals import connection_created
 from django.utils.connection import ConnectionProxy
 
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.runtime import hook_thread, tenants
-from leveret.tasks.runtime.current import current_call
-from leveret.tasks.runtime.database import Connections, Database
+from leveret.tasks.execution import hook_thread
+from leveret.tasks.execution.database import Connections, Database
+from leveret.tasks.support import tenants
+from leveret.tasks.support.current import current_call
 
 PING_INTERVAL_S: Final = 1.0
 """How often, at most, a connection that other tasks keep open is tested for a new task."""

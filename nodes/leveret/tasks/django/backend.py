@@ -33,7 +33,7 @@ from leveret.tasks.app import App, shared_task
 from leveret.tasks.app.loader import find_app
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.routing import Queue
+from leveret.tasks.protocol.routing import Queue
 
 from . import outbox
 

@@ -6,7 +6,7 @@ from typing import ClassVar
 
 from django.db import models
 
-from leveret.tasks.calls.outbox import OUTBOX_TABLE_NAME
+from leveret.tasks.sending.outbox import OUTBOX_TABLE_NAME
 
 
 class OutboxCall(models.Model):

@@ -16,13 +16,13 @@ from django.db.models import Q
 
 from leveret.task_protocol.ids import id_text
 from leveret.tasks.app.base import _apps
-from leveret.tasks.calls.outbox import OUTBOX_TABLE_NAME
-from leveret.tasks.calls.outbox.relay import OutboxRelay
-from leveret.tasks.calls.outbox.rows import Uncommitted, find_call, own_rows, serialize_call
-from leveret.tasks.calls.outbox.sender import OutboxSender
-from leveret.tasks.calls.outbox.starts import Search
-from leveret.tasks.calls.outbox.table import Columns, Row, require_mysql_fit
-from leveret.tasks.signature import Signature
+from leveret.tasks.sending.outbox import OUTBOX_TABLE_NAME
+from leveret.tasks.sending.outbox.relay import OutboxRelay
+from leveret.tasks.sending.outbox.rows import Uncommitted, find_call, own_rows, serialize_call
+from leveret.tasks.sending.outbox.sender import OutboxSender
+from leveret.tasks.sending.outbox.starts import Search
+from leveret.tasks.sending.outbox.table import Columns, Row, require_mysql_fit
+from leveret.tasks.sending.signature import Signature
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -83,7 +83,7 @@ def guard_transactions(connection: Any, **_: object) -> None:
     """Keep senders from writing to SQLite while a connection has a transaction or an iterator."""
     if connection.vendor != "sqlite":
         return
-    from leveret.tasks.calls.outbox.sqlite import enter_gate  # noqa: PLC0415 - needs SQLite
+    from leveret.tasks.sending.outbox.sqlite import enter_gate  # noqa: PLC0415 - needs SQLite
 
     file = _sqlite_file(connection)
     kind = type(connection)

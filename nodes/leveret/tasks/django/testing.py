@@ -13,7 +13,7 @@ from django.db import OperationalError, connections
 from django.db.backends.utils import CursorWrapper
 
 from leveret.tasks import exceptions
-from leveret.tasks.result import AsyncResult
+from leveret.tasks.results.handles import AsyncResult
 from leveret.tasks.workflows import Run
 
 from . import outbox

@@ -22,10 +22,10 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
 from leveret.tasks import signals, states
 from leveret.tasks.config.task_options import resolve_option
-from leveret.tasks.endpoint.shared_loop import running_loop
-from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
+from leveret.tasks.config.urls import DJANGO_DB, external_backend
+from leveret.tasks.execution import hook_thread
 from leveret.tasks.protocol.stored_errors import exception_to_dict
-from leveret.tasks.runtime import hook_thread
+from leveret.tasks.support.shared_loop import running_loop
 
 from . import outbox, tables
 from .async_connections import DjangoDatabase, close_broken_connections
@@ -33,8 +33,8 @@ from .tables import RESULTS_APP
 
 if TYPE_CHECKING:
     from leveret.tasks.app import App
+    from leveret.tasks.app.task import Task
     from leveret.tasks.protocol.message import Request
-    from leveret.tasks.task import Task
 
 log = logging.getLogger("leveret.tasks")
 

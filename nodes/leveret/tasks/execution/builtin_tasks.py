@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from leveret.tasks.canvas import group
 from leveret.tasks.config.limits import limits_of
+from leveret.tasks.sending.canvas import group
 
 from .runner import call_async_task
 
 if TYPE_CHECKING:
-    from leveret.tasks.runtime.runnable import RunnableTask
+    from .runnable import RunnableTask
 
 
 def call_blocking(task: RunnableTask[..., Any, Any], *args: Any, **kwargs: Any) -> Any:

@@ -19,8 +19,14 @@ from outcome import Error, Outcome, capture
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
-from leveret.tasks.calls.checks import round_trip_arguments
-from leveret.tasks.canvas import (
+from leveret.tasks.config.configuration import import_by_name
+from leveret.tasks.config.urls import DJANGO_DB, external_backend
+from leveret.tasks.exceptions import ChordError
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.stored_errors import exception_to_dict
+from leveret.tasks.results.base import root_result
+from leveret.tasks.results.handles import AnyResult, EagerResult, GroupResult
+from leveret.tasks.sending.canvas import (
     GROUP_ONLY_OPTIONS,
     add_end_options,
     add_options,
@@ -34,21 +40,14 @@ from leveret.tasks.canvas import (
     merged_args,
     split_options,
 )
-from leveret.tasks.config.configuration import import_by_name
-from leveret.tasks.endpoint import shared_loop
-from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
-from leveret.tasks.exceptions import ChordError
-from leveret.tasks.protocol.message import Request
-from leveret.tasks.protocol.stored_errors import exception_to_dict
-from leveret.tasks.result import AnyResult, EagerResult, GroupResult
-from leveret.tasks.results.base import root_result
-from leveret.tasks.runtime.current import current_call
-from leveret.tasks.runtime.lifespan_thread import is_in_startup_hook
-from leveret.tasks.runtime.runnable import RunnableTask
-from leveret.tasks.signature import Signature, as_list, maybe_signature
-from leveret.tasks.support import gevent_loop
+from leveret.tasks.sending.checks import round_trip_arguments
+from leveret.tasks.sending.signature import Signature, as_list, maybe_signature
+from leveret.tasks.support import gevent_loop, shared_loop
+from leveret.tasks.support.current import current_call
 from leveret.tasks.support.public_data import printable
 
+from .lifespan_thread import is_in_startup_hook
+from .runnable import RunnableTask
 from .runner import REPLACED, TaskResult, run_async_task, run_task
 
 if TYPE_CHECKING:

@@ -20,7 +20,6 @@ from msgspec import Struct
 
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.tasks import signals, states
-from leveret.tasks.endpoint.shared_loop import is_cancellation
 from leveret.tasks.exceptions import (
     Ignore,
     Reject,
@@ -31,17 +30,19 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
     UnusableValue,
 )
+from leveret.tasks.execution import hook_thread
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.results.join_guard import finishing_tasks, within_task
-from leveret.tasks.runtime import hook_thread
-from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, explain_wrong_library, run_on
-from leveret.tasks.runtime.current import current_call
-from leveret.tasks.runtime.runnable import RunnableTask
-from leveret.tasks.runtime.termination import is_shielded, stop_delay_s
-from leveret.tasks.signature import Signature
+from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import hooks
+from leveret.tasks.support.current import current_call
 from leveret.tasks.support.public_data import printable
+from leveret.tasks.support.shared_loop import is_cancellation
+
+from .async_library import ASYNCIO, TRIO, explain_wrong_library, run_on
+from .runnable import RunnableTask
+from .termination import is_shielded, stop_delay_s
 
 log = logging.getLogger("leveret.tasks.worker")
 

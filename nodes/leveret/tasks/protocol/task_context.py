@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from leveret.tasks.app import App
     from leveret.tasks.exceptions import Retry
+    from leveret.tasks.execution.runnable import RunnableTask
     from leveret.tasks.execution.runner import Replaced, TaskResult
-    from leveret.tasks.runtime.runnable import RunnableTask
 
     from .message import Request
 

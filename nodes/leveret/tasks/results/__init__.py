@@ -1,1 +1,1 @@
-"""The parts of the result classes."""
+"""The handles of results, and how results reach a process. Start with `reader.py`."""

@@ -7,10 +7,11 @@ from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-from leveret.tasks.endpoint.end_refresh import JointRead
 from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
 from leveret.tasks.support.unused_keywords import check_unused
-from leveret.tasks.utils.graph import DependencyGraph
+
+from .end_refresh import JointRead
+from .graph import DependencyGraph
 
 if TYPE_CHECKING:
     from leveret.tasks import App, AsyncResult, GroupResult

@@ -1,6 +1,9 @@
 """Workers, which consume task messages, run the tasks, and report the results."""
 
+from leveret.tasks.support.celery_names import further_path
+
 from .embedded import WorkController
 from .worker import Worker
 
+__path__ += further_path(__name__)
 __all__ = ["WorkController", "Worker"]

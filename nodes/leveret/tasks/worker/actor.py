@@ -19,15 +19,12 @@ from leveret.client import Message, lowlevel
 from leveret.tasks import states
 from leveret.tasks.execution.runner import TaskResult
 
-from . import control, revocation_stream
+from . import control
 from .admission import Admission, InvalidMessage, UnknownTask
-from .attempt import Attempt, Ending, task_label
-from .crash_journal import CrashJournal
-from .decisions import Action
-from .duplicates import DuplicateFilter
-from .executor import TaskExecutor
-from .held_messages import MustWait
-from .mailbox import (
+from .attempts.attempt import Attempt, Ending, task_label
+from .attempts.crash_journal import CrashJournal
+from .attempts.decisions import Action
+from .attempts.mailbox import (
     Command,
     Delivered,
     DeliveriesLost,
@@ -42,6 +39,10 @@ from .mailbox import (
     WorkerMailbox,
     WorkerMessage,
 )
+from .executor import TaskExecutor
+from .intake import revocation_stream
+from .intake.duplicates import DuplicateFilter
+from .intake.held_messages import MustWait
 from .reporter import ResultReporter
 from .worker_state import WorkerState
 

@@ -10,29 +10,29 @@ from copy import copy
 from datetime import UTC, datetime
 from typing import Any
 
-from .decisions import RequeueMessage
-from .attempt_keys import attempt_key
 from leveret.client import Message
 from leveret.task_protocol import clock
-from leveret.tasks.calls.message_groups import retry_headers
+from leveret.tasks.app.task import Task
 from leveret.tasks.config import dialects
 from leveret.tasks.config.task_options import resolve_option
-from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.task import Task
+from leveret.tasks.sending.message_groups import retry_headers
+from leveret.tasks.transport.async_transport import AsyncTransport
 
-from .attempt import Attempt, ReceivedCall
-from .claim import StartClaim
-from .conditions.order import StartConditions
-from .crash_journal import CrashJournal
-from .decisions import (
+from .attempts.attempt import Attempt, ReceivedCall
+from .attempts.claim import StartClaim
+from .attempts.crash_journal import CrashJournal
+from .attempts.decisions import (
     Action,
     DeliveryFacts,
+    RequeueMessage,
     decide_action,
 )
-from .delays import postpone
-from .ownership import TaskOwnership
+from .attempts.keys import attempt_key
+from .conditions.order import StartConditions
+from .intake.delays import postpone
+from .ownership.owner import TaskOwnership
 from .worker_state import WorkerState
 
 

@@ -13,13 +13,13 @@ from leveret.client import ChannelClosed
 from leveret.tasks.app.trace import has_tracer
 from leveret.tasks.bootsteps import Blueprint, Consumer, ConsumerStep, Delivery
 from leveret.tasks.config.configuration import import_by_name
-from leveret.tasks.endpoint.async_transport import declare_bound_queue
-from leveret.tasks.endpoint.failed_messages import give_up
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
+from leveret.tasks.execution import hook_thread
 from leveret.tasks.protocol import serialization
-from leveret.tasks.routing import from_kombu
-from leveret.tasks.runtime import hook_thread
+from leveret.tasks.protocol.routing import from_kombu
 from leveret.tasks.support.unused_keywords import check_unused
+from leveret.tasks.transport.async_transport import declare_bound_queue
+from leveret.tasks.transport.failed_messages import give_up
 
 from .pools import thread_pool
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from leveret.client import Channel
     from leveret.tasks.app import App
     from leveret.tasks.bootsteps import Step
-    from leveret.tasks.routing import Queue
+    from leveret.tasks.protocol.routing import Queue
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -23,21 +23,21 @@ from uuid import UUID
 
 import trio
 
-from leveret.tasks.utils.nodenames import requests_of
 from leveret.amqp.system_queues import system_mark
 from leveret.client import Channel, Message
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.revocations import STORED
-from leveret.tasks.control import accepted, stamps_of
+from leveret.tasks.app.control import accepted, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
-from leveret.tasks.routing import Exchange
+from leveret.tasks.protocol.routing import Exchange
+from leveret.tasks.protocol.worker_names import requests_of
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.unused_keywords import warn_of_unknown
 
-from .mailbox import Command, WorkerMailbox
-from .request_tracker import parse_signal
+from .attempts.mailbox import Command, WorkerMailbox
+from .attempts.request_tracker import parse_signal
 from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")

@@ -11,9 +11,9 @@ from typing import Any, Final
 import trio
 
 from leveret.tasks.config import dialects
-from leveret.tasks.runtime.current import app_or_default
+from leveret.tasks.protocol.worker_names import anon_nodename
+from leveret.tasks.support.current import app_or_default
 from leveret.tasks.support.unused_keywords import check_unused
-from leveret.tasks.utils.nodenames import anon_nodename
 
 from .worker import Worker
 

@@ -4,25 +4,24 @@ import logging
 
 import trio
 
-from .decisions import RequeueMessage
 from leveret.client import ClientError
 from leveret.tasks import signals, states
 from leveret.tasks.app import trace
-from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.execution.runner import TaskKilled, TaskResult
+from leveret.tasks.transport.async_transport import AsyncTransport
 
-from .attempt import Attempt, revoked_result
-from .claim import Resource
+from .attempts.attempt import Attempt, revoked_result
+from .attempts.claim import Resource
+from .attempts.crash_journal import CrashJournal
+from .attempts.decisions import Action, RequeueMessage
 from .conditions import order, slot
 from .conditions.start import Start
-from .crash_journal import CrashJournal
-from .decisions import Action
-from .delays import republish
-from .events import REASON_EXPIRED, REASON_TERMINATED
-from .failed_calls import CHANNELS_MAX
-from .finalizer import TaskFinalizer
-from .ownership import TaskOwnership
-from .progress import ProgressReporter
+from .intake.delays import republish
+from .ownership.owner import TaskOwnership
+from .reporting.events import REASON_EXPIRED, REASON_TERMINATED
+from .reporting.failed_calls import CHANNELS_MAX
+from .reporting.finalizer import TaskFinalizer
+from .reporting.progress import ProgressReporter
 from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")

@@ -16,7 +16,6 @@ from typing import Any, Final
 
 import trio
 
-from .decisions import RequeueMessage
 from leveret.client import (
     AlreadySettled,
     ClientError,
@@ -27,9 +26,8 @@ from leveret.client import (
 from leveret.task_protocol import clock
 from leveret.tasks import signals, states
 from leveret.tasks.app import trace
+from leveret.tasks.app.task import Task
 from leveret.tasks.config.task_options import resolve_option
-from leveret.tasks.endpoint.async_transport import AsyncTransport
-from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import (
     NotRegistered,
     Reject,
@@ -38,25 +36,26 @@ from leveret.tasks.exceptions import (
 from leveret.tasks.execution.runner import TaskResult, report_late_failure
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.task import Task
+from leveret.tasks.transport.async_transport import AsyncTransport
+from leveret.tasks.transport.unique_keys import KEY_HEADER
 
-from . import abandoned
-from .attempt import Attempt, Ending, ReceivedCall, revoked_result, task_label
-from .conditions.unique_key import UniqueKeyManager
-from .decisions import (
+from .attempts.attempt import Attempt, Ending, ReceivedCall, revoked_result, task_label
+from .attempts.decisions import (
+    RequeueMessage,
     Settlement,
     SettlementFacts,
     decide_settlement,
 )
-from .events import REASON_EXPIRED, REASON_TERMINATED
-from .failed_calls import NOT_A_TASK, FailedCallKeeper
-from .finalizer import TaskFinalizer
-from .mailbox import TakenOver
-from .ownership import TaskOwnership
-from .pools import fail_abandoned_task, thread_pool
-from .retries import describe_retry
-from .timing import REVOCATIONS_TIMEOUT_S
-from .unknown_tasks import UnknownTasks
+from .attempts.mailbox import TakenOver
+from .attempts.timing import REVOCATIONS_TIMEOUT_S
+from .conditions.unique_key import UniqueKeyManager
+from .ownership.owner import TaskOwnership
+from .pools import abandoned, fail_abandoned_task, thread_pool
+from .reporting.events import REASON_EXPIRED, REASON_TERMINATED
+from .reporting.failed_calls import NOT_A_TASK, FailedCallKeeper
+from .reporting.finalizer import TaskFinalizer
+from .reporting.retries import describe_retry
+from .reporting.unknown_tasks import UnknownTasks
 from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from leveret.tasks import signals
+from leveret.tasks.app.discovery import has_django
 from leveret.tasks.config import dialects
-from leveret.tasks.endpoint.urls import LOGIN_SETTINGS
-from leveret.tasks.support.discovery import has_django
+from leveret.tasks.config.urls import LOGIN_SETTINGS
 
 from .worker import Worker
 

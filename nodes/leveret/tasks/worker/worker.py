@@ -27,58 +27,59 @@ from leveret.client.deliveries import Deliveries
 from leveret.tasks import signals
 from leveret.tasks.app import App
 from leveret.tasks.beat import Beat
-from leveret.tasks.calls.message_groups import check_broker_keeps_order
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.config.task_options import resolve_option
-from leveret.tasks.endpoint.async_transport import (
+from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.execution.async_library import ASYNCIO, TRIO, fallback_library
+from leveret.tasks.protocol.routing import Queue
+from leveret.tasks.protocol.worker_names import worker_direct
+from leveret.tasks.sending.message_groups import check_broker_keeps_order
+from leveret.tasks.transport.async_transport import (
     AsyncTransport,
     connect_with_retry,
     declare_bound_queue,
     is_closed,
 )
-from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.routing import Queue
-from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, fallback_library
-from leveret.tasks.utils.nodenames import worker_direct
 from leveret.tasks.workflows.wakeup_consumer import (
     ABANDONED_THREADS_MAX,
     STEP_THREADS_MAX,
     serve_workflows,
 )
 
-from . import control, revocation_stream
+from . import control
 from .actor import Pipeline, WorkerActor
 from .admission import Admission
-from .announcements import Announcer
-from .autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
+from .attempts.crash_journal import CrashJournal, CrashReport
+from .attempts.mailbox import Delivered, DeliveriesLost, Resize, WorkerMailbox
+from .attempts.poison_tasks import SuspectReporter, publish_crash_report
+from .attempts.timing import REVOCATIONS_TIMEOUT_S
 from .bootstep_runner import BootstepRunner, run_consumer
 from .conditions import batch, order, permits, slot, unique_key
-from .crash_journal import CrashJournal, CrashReport
-from .direct_reply import DirectReplySender
-from .duplicates import DuplicateFilter
-from .early_acks import EarlyAckBatcher
-from .events import HEARTBEAT_INTERVAL_S
 from .executor import TaskExecutor
-from .failed_calls import FailedCallKeeper
-from .fallback.scheme import OwnershipByTaskId
-from .finalizer import TaskFinalizer
 from .garbage import GarbageCollectorTuner
-from .long_work import LongWorkReporter
-from .mailbox import Delivered, DeliveriesLost, Resize, WorkerMailbox
-from .ownership import TaskOwnership
-from .poison_tasks import SuspectReporter, publish_crash_report
+from .intake import revocation_stream
+from .intake.duplicates import DuplicateFilter
+from .intake.early_acks import EarlyAckBatcher
+from .intake.revocations import StoredRevocations
+from .intake.stalls import share_waiting_tasks, watch_asyncio_loop, watch_slots
+from .ownership.announcements import Announcer
+from .ownership.lease_scheme import OwnershipByTaskId
+from .ownership.long_work import LongWorkReporter
+from .ownership.owner import TaskOwnership
+from .ownership.resumable import OwnershipByMessage
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
+from .pools.autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
 from .pools.child_set_up import WorkerStart
 from .pools.processes import ProcessPool
+from .pools.timer import Timer, TimerEntry
 from .reporter import ResultReporter
-from .resumable import OwnershipByMessage
-from .revocations import StoredRevocations
-from .stalls import share_waiting_tasks, watch_asyncio_loop, watch_slots
-from .timer import Timer, TimerEntry
-from .timing import REVOCATIONS_TIMEOUT_S
-from .unknown_tasks import UnknownTasks
+from .reporting.direct_reply import DirectReplySender
+from .reporting.events import HEARTBEAT_INTERVAL_S
+from .reporting.failed_calls import FailedCallKeeper
+from .reporting.finalizer import TaskFinalizer
+from .reporting.unknown_tasks import UnknownTasks
+from .reporting.workflow_failures import report_failure
 from .worker_state import WorkerState
-from .workflow_failures import report_failure
 
 log = logging.getLogger("leveret.tasks.worker")
 

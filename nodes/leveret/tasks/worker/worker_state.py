@@ -10,31 +10,31 @@ from typing import Any
 
 import trio
 
-from .decisions import RequeueMessage
 from leveret.client import Message
 from leveret.tasks import signals
 from leveret.tasks.app import App
+from leveret.tasks.app.task import Task
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.routing import Queue
-from leveret.tasks.task import Task
+from leveret.tasks.protocol.routing import Queue
 
-from .announcements import Announcer
-from .attempt import Attempt
-from .autoscale import Autoscaler, parse_bounds
-from .batch_room import BatchRoom
-from .events import EventSender
-from .held_messages import HeldMessages
-from .limit_waits import LimitWaits
-from .mailbox import ShutDown, WorkerMailbox, WorkerMessage
+from .attempts.attempt import Attempt
+from .attempts.decisions import RequeueMessage
+from .attempts.limit_waits import LimitWaits
+from .attempts.mailbox import ShutDown, WorkerMailbox, WorkerMessage
+from .attempts.request_tracker import RequestTracker
+from .intake.batch_room import BatchRoom
+from .intake.held_messages import HeldMessages
+from .intake.prefetch import AdaptivePrefetch
+from .intake.revocations import StoredRevocations
+from .intake.stalls import LoopProbe
+from .ownership.announcements import Announcer
 from .pools import ExecutionPools
+from .pools.autoscale import Autoscaler, parse_bounds
 from .pools.processes import ProcessPool
-from .prefetch import AdaptivePrefetch
-from .request_tracker import RequestTracker
-from .revocations import StoredRevocations
-from .stalls import LoopProbe
+from .reporting.events import EventSender
 
 
 class WorkerState:

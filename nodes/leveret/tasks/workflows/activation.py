@@ -49,11 +49,11 @@ from leveret.task_protocol.histories.records import (
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
-from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.execution.runner import unstorable_result_error
+from leveret.tasks.execution.validation import convert_arguments
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.runtime.validation import convert_arguments
+from leveret.tasks.transport.async_transport import AsyncTransport
 
 from . import messages, progress
 from .address import RunAddress, unscoped_id

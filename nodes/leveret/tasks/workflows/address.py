@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from leveret.extensions.run_states import RunState
 from leveret.task_protocol.histories import names
-from leveret.tasks.calls.outbox.starts import PendingStart
-from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
-from leveret.tasks.endpoint.operations import OperationChannel
+from leveret.tasks.protocol.deadlines import NO_DEADLINE, Deadline
+from leveret.tasks.protocol.operations import OperationChannel
+from leveret.tasks.sending.outbox.starts import PendingStart
 
 from .state_reader import find_state
 

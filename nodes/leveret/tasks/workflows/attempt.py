@@ -17,17 +17,18 @@ import trio
 from leveret.task_protocol.histories import names
 from leveret.task_protocol.work_reports import HANGING_STEP, RunningWork, WorkReport
 from leveret.tasks import signals, states
-from leveret.tasks.protocol.message import Request
-from leveret.tasks.runtime import hook_thread, tenants
-from leveret.tasks.runtime.async_library import (
+from leveret.tasks.execution import hook_thread
+from leveret.tasks.execution.async_library import (
     ASYNCIO,
     choose_library,
     explain_wrong_library,
     run_on,
 )
-from leveret.tasks.runtime.current import current_call
-from leveret.tasks.runtime.runnable import RunnableTask
-from leveret.tasks.signature import Signature
+from leveret.tasks.execution.runnable import RunnableTask
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.sending.signature import Signature
+from leveret.tasks.support import tenants
+from leveret.tasks.support.current import current_call
 
 from . import calls, messages
 from .address import unscoped_id

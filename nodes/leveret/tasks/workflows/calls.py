@@ -18,8 +18,8 @@ from types import CellType, CodeType, FunctionType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from leveret.tasks.runtime.validation import convert_arguments
-from leveret.tasks.signature import Signature
+from leveret.tasks.execution.validation import convert_arguments
+from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support.introspection import signature_of
 
 from .fields import field_defaults, field_names

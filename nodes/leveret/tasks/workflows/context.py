@@ -9,11 +9,11 @@ from typing import Any, Final
 
 from leveret.task_protocol.histories import names
 from leveret.task_protocol.revocations import revocation_id
-from leveret.tasks.endpoint.result_cache import ABORTED
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.runtime import tenants
-from leveret.tasks.runtime.current import current_call
+from leveret.tasks.results.cache import ABORTED
+from leveret.tasks.support import tenants
+from leveret.tasks.support.current import current_call
 
 from .address import unscoped_id
 from .errors import Cancelled

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import DirectSend
-from leveret.tasks.calls.destinations import BROKER, Destination
-from leveret.tasks.endpoint.deadlines import Deadline
-from leveret.tasks.result import AnyResult, result_from_tuple
-from leveret.tasks.signature import Signature
+from leveret.tasks.protocol.deadlines import Deadline
+from leveret.tasks.results.handles import AnyResult, result_from_tuple
+from leveret.tasks.sending.destinations import BROKER, Destination
+from leveret.tasks.sending.signature import Signature
 
 from . import calls, diagnostics
 from .scheduler import BranchScheduler

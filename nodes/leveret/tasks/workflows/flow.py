@@ -18,10 +18,10 @@ from uuid import UUID
 
 from leveret.task_protocol.histories.records import Signal
 from leveret.task_protocol.ids import UUID_PATTERN
+from leveret.tasks.execution.runnable import RunnableTask
+from leveret.tasks.execution.validation import convert_arguments, convert_result
 from leveret.tasks.protocol.tagged import unconverted
-from leveret.tasks.runtime.runnable import RunnableTask
-from leveret.tasks.runtime.validation import convert_arguments, convert_result
-from leveret.tasks.signature import Signature
+from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support.introspection import signature_of
 
 from . import calls

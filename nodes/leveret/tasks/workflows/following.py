@@ -16,10 +16,10 @@ from leveret.task_protocol.histories.records import Watch
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
-from leveret.tasks.endpoint.deadlines import REQUESTS_MIN_S, Deadline
-from leveret.tasks.endpoint.operations import OperationChannel
-from leveret.tasks.endpoint.updates import Subscription
 from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.protocol.deadlines import REQUESTS_MIN_S, Deadline
+from leveret.tasks.protocol.operations import OperationChannel
+from leveret.tasks.results.updates import Subscription
 
 from . import messages
 from .address import RunAddress

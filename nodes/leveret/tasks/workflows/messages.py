@@ -19,10 +19,10 @@ from leveret.task_protocol.histories.records import (
     StepRecord,
 )
 from leveret.tasks import states
-from leveret.tasks.calls.message_groups import ordered_headers
-from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.protocol import serialization
-from leveret.tasks.routing import Queue
+from leveret.tasks.protocol.batch import OutgoingMessage
+from leveret.tasks.protocol.routing import Queue
+from leveret.tasks.sending.message_groups import ordered_headers
 
 _QUEUE_ARGUMENTS: Final = {"x-queue-type": "classic"}
 """The arguments of history and wake-up queues, which must be classic queues regardless of the

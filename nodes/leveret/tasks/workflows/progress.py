@@ -12,9 +12,9 @@ from leveret.task_protocol.lifetimes import keep_header
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import NOT_A_TASK_HEADER, TaskMeta
 from leveret.tasks import states
-from leveret.tasks.endpoint.batch import OutgoingMessage
-from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.protocol.batch import OutgoingMessage
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.results.cache import state_message
 
 if TYPE_CHECKING:
     from leveret.tasks import App

@@ -30,9 +30,7 @@ from leveret.task_protocol.histories.records import (
     Version,
 )
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks.calls.destinations import current_destination
 from leveret.tasks.config.configuration import Configuration
-from leveret.tasks.endpoint.result_cache import decoded_result
 from leveret.tasks.exceptions import (
     ContentDisallowed,
     InvalidTaskError,
@@ -40,6 +38,8 @@ from leveret.tasks.exceptions import (
     UnusableValue,
 )
 from leveret.tasks.protocol import serialization
+from leveret.tasks.results.cache import decoded_result
+from leveret.tasks.sending.destinations import current_destination
 
 from . import calls
 from .address import unscoped_id

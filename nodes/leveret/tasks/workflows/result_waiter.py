@@ -15,13 +15,13 @@ from leveret.client import NotFound
 from leveret.client.loops import current_loop
 from leveret.task_protocol.histories import names
 from leveret.task_protocol.histories.records import Watch
-from leveret.tasks.endpoint.deadlines import Deadline
-from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.exceptions import (
     OperationalError,
     TimeoutError,  # noqa: A004 - Celery's name
 )
-from leveret.tasks.result import AsyncResult
+from leveret.tasks.protocol.deadlines import Deadline
+from leveret.tasks.protocol.operations import OperationChannel
+from leveret.tasks.results.handles import AsyncResult
 
 from . import messages
 

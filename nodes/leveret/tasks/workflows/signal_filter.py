@@ -14,7 +14,7 @@ from outcome import Error, Outcome, Value, capture
 
 from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.histories.records import Signal
-from leveret.tasks.runtime.validation import TypeConverter, convert_to
+from leveret.tasks.execution.validation import TypeConverter, convert_to
 
 from . import calls
 from .dry_run import uncaught_errors

@@ -13,11 +13,11 @@ from leveret.client import Channel, Message, MessageTooLarge
 from leveret.task_protocol.histories import names
 from leveret.task_protocol.histories.records import Signal
 from leveret.task_protocol.ids import new_id
-from leveret.tasks.calls.outbox.starts import PendingStart
-from leveret.tasks.endpoint.async_transport import AsyncTransport
-from leveret.tasks.endpoint.failed_messages import give_up
 from leveret.tasks.exceptions import OperationalError
-from leveret.tasks.routing import Queue
+from leveret.tasks.protocol.routing import Queue
+from leveret.tasks.sending.outbox.starts import PendingStart
+from leveret.tasks.transport.async_transport import AsyncTransport
+from leveret.tasks.transport.failed_messages import give_up
 
 from . import messages
 from .errors import RunEnded, UnknownRun

@@ -13,9 +13,9 @@ from leveret.task_protocol.histories import names, run_states, wire
 from leveret.task_protocol.histories.records import Record, Signal
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.config.configuration import Configuration
-from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
 from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.operations import OperationChannel
 
 from .errors import NoAnswer, RunEnded, UnknownRun
 

@@ -42,13 +42,13 @@ from leveret.task_protocol.revocations import REVOCATION_ID_HEADER
 from leveret.task_protocol.work_reports import RunningWork
 from leveret.tasks import states
 from leveret.tasks.config.task_options import resolve_option
-from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.exceptions import UnusableValue
 from leveret.tasks.execution.runner import unstorable_result_error
 from leveret.tasks.execution.step_errors import brief_error_to_dict
 from leveret.tasks.protocol import message
-from leveret.tasks.runtime import tenants
-from leveret.tasks.signature import Signature
+from leveret.tasks.protocol.batch import OutgoingMessage
+from leveret.tasks.sending.signature import Signature
+from leveret.tasks.support import tenants
 from leveret.tasks.support.public_data import printable
 
 from . import calls, messages, progress

@@ -16,9 +16,9 @@ from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Query, Record, Start, Timer, UnknownRecord
 from leveret.task_protocol.work_reports import RunningWork
-from leveret.tasks.endpoint.async_transport import AsyncTransport, is_closed
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.routing import Queue
+from leveret.tasks.protocol.routing import Queue
+from leveret.tasks.transport.async_transport import AsyncTransport, is_closed
 
 from . import messages
 from .activation import WorkflowActivation, WorkflowWorkerContext

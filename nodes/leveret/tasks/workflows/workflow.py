@@ -41,30 +41,30 @@ from leveret.task_protocol.histories.records import (
 )
 from leveret.task_protocol.ids import id_text, is_generated_id, new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks.calls.destinations import destination_for
-from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
-from leveret.tasks.calls.outbox.on_commit import send_on_commit
-from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
-from leveret.tasks.endpoint.operations import Operation, OperationChannel
-from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
-from leveret.tasks.endpoint.updates import Update, Updates
 from leveret.tasks.exceptions import (
     ImproperlyConfigured,
     OperationalError,
     TimeoutError,  # noqa: A004 - Celery's name
 )
-from leveret.tasks.protocol import serialization
-from leveret.tasks.result import AsyncResult
-from leveret.tasks.routing import Queue
-from leveret.tasks.runtime import tenants
-from leveret.tasks.runtime.validation import (
+from leveret.tasks.execution.validation import (
     check_arrival,
     convert_arguments,
     convert_result,
     convert_to,
 )
-from leveret.tasks.signature import Signature
+from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.protocol.deadlines import NO_DEADLINE, Deadline
+from leveret.tasks.protocol.operations import Operation, OperationChannel
+from leveret.tasks.protocol.routing import Queue
+from leveret.tasks.results.handles import AsyncResult
+from leveret.tasks.results.updates import Update, Updates
+from leveret.tasks.sending.destinations import destination_for
+from leveret.tasks.sending.message_groups import GROUP_HEADER, group_name, ordered_headers
+from leveret.tasks.sending.outbox.on_commit import send_on_commit
+from leveret.tasks.sending.signature import Signature
+from leveret.tasks.support import tenants
+from leveret.tasks.transport.unique_keys import check_key_option, key_value
 
 from . import messages
 from .address import RunAddress, scoped_id

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
-from leveret.tasks.utils.nodenames import requests_of
 from leveret.amqp.fields import Table
 from leveret.client import (
     AccessRefused,
@@ -43,17 +42,18 @@ from leveret.task_protocol.results import (
 )
 from leveret.task_protocol.revocations import SIGNAL_HEADER, STORED
 from leveret.tasks import states
-from leveret.tasks.endpoint.async_transport import AsyncTransport
-from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.direct_reply import was_called_recently
-from leveret.tasks.endpoint.operations import Operation
-from leveret.tasks.endpoint.result_cache import ABORTED, state_message
-from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
-from leveret.tasks.endpoint.revocations import revoke
 from leveret.tasks.execution.step_errors import step_error_to_dict
 from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.message import DIRECT_REPLY_HEADER
-from leveret.tasks.routing import Queue
+from leveret.tasks.protocol.operations import Operation
+from leveret.tasks.protocol.routing import Queue
+from leveret.tasks.protocol.worker_names import requests_of
+from leveret.tasks.results.cache import ABORTED, state_message
+from leveret.tasks.results.direct_reply import was_called_recently
+from leveret.tasks.results.queue import DIRECT_REPLY_QUEUE
+from leveret.tasks.transport.async_transport import AsyncTransport
+from leveret.tasks.transport.revocations import revoke
 
 from . import messages
 from .delivered import DeliveredRecord

@@ -16,9 +16,9 @@ from kombu.transport import pyamqp
 
 from leveret.client.address import Address, ConnectionTarget, parse_url, split_url
 from leveret.client.password_file import PasswordFile
-from leveret.tasks.endpoint.given_connections import TLS_URL_OPTION
-from leveret.tasks.endpoint.urls import add_url_parameters, is_amqp_url, split_urls
+from leveret.tasks.config.urls import add_url_parameters, is_amqp_url, split_urls
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
+from leveret.tasks.transport.given_connections import TLS_URL_OPTION
 
 from .confirms import defer_deliveries_during_publishes
 from .durability import DURABLE_OPTION

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cache, partialmethod
+from importlib import import_module
 from typing import Any, Final
 
 import kombu
@@ -10,14 +11,14 @@ from kombu import exceptions as kombu_exceptions
 from kombu import serialization as kombu_serialization
 from kombu.utils import json as kombu_json
 
-from leveret.tasks import exceptions, routing
-from leveret.tasks.kombu import exceptions as own_exceptions
-from leveret.tasks.kombu import serialization as own_registry
-from leveret.tasks.protocol import serialization
+from leveret.tasks import exceptions
+from leveret.tasks.protocol import routing, serialization
 from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE
 
 from .durability import declare_durable_by_default
 
+own_exceptions: Final = import_module("leveret.tasks.kombu.exceptions")
+own_registry: Final = import_module("leveret.tasks.kombu.serialization")
 _BUILT_IN: Final = frozenset({"json", "msgpack", "pickle", "yaml", "text", "raw"})
 """Each library keeps its own version of these serializers."""
 

@@ -1,8 +1,8 @@
 """An asyncio task takes no slot while another one blocks their loop."""
 
+from leveret.tasks.execution.async_library import ASYNCIO
 from leveret.tasks.execution.runner import TaskResult
-from leveret.tasks.runtime.async_library import ASYNCIO
-from leveret.tasks.worker.claim import Resource
+from leveret.tasks.worker.attempts.claim import Resource
 
 from .start import Proceed, Start
 

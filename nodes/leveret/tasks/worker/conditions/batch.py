@@ -6,31 +6,29 @@ whole, nobody knows which item is to blame, so each of its calls runs again alon
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import logging
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 from msgspec.structs import replace
 
-from leveret.tasks.worker.decisions import RequeueMessage
 from leveret.client import ClientError
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import apparent_age_s, new_id
 from leveret.tasks import states
-from leveret.tasks.endpoint.async_transport import AsyncTransport
+from leveret.tasks.app.task import Task
 from leveret.tasks.execution.runner import TaskKilled, TaskResult
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.runtime import tenants
-from leveret.tasks.task import Task
-from leveret.tasks.worker.attempt import Attempt, revoked_result
-from leveret.tasks.worker.batched_lookup import lookup_channel
-from leveret.tasks.worker.claim import Resource
+from leveret.tasks.support import tenants
+from leveret.tasks.transport.async_transport import AsyncTransport
+from leveret.tasks.worker.attempts.attempt import Attempt, revoked_result
+from leveret.tasks.worker.attempts.batched_lookup import lookup_channel
+from leveret.tasks.worker.attempts.claim import Resource
+from leveret.tasks.worker.attempts.decisions import RequeueMessage
+from leveret.tasks.worker.intake.stalls import STALL_MAX_S
+from leveret.tasks.worker.pools.task_context import AttemptContext
 from leveret.tasks.worker.pools.thread_pool import ThreadPool
-from leveret.tasks.worker.stalls import STALL_MAX_S
-from leveret.tasks.worker.task_context import AttemptContext
 
 from . import due_time
 from .start import Proceed, Start

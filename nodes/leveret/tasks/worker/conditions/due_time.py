@@ -9,10 +9,10 @@ from collections.abc import Callable
 
 from leveret.task_protocol import clock
 from leveret.tasks.execution.runner import TaskResult
-from leveret.tasks.worker.attempt import Attempt
-from leveret.tasks.worker.claim import Resource
-from leveret.tasks.worker.decisions import POSTPONE_MIN_S
-from leveret.tasks.worker.held_messages import MustWait
+from leveret.tasks.worker.attempts.attempt import Attempt
+from leveret.tasks.worker.attempts.claim import Resource
+from leveret.tasks.worker.attempts.decisions import POSTPONE_MIN_S
+from leveret.tasks.worker.intake.held_messages import MustWait
 
 from .start import Proceed, Start
 

@@ -7,12 +7,12 @@ so its backlog runs.
 
 from leveret.task_protocol.ids import is_celery_address
 from leveret.tasks import states
-from leveret.tasks.calls.message_groups import GROUP_HEADER, group_headers
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import BY_NAME_HEADER
+from leveret.tasks.sending.message_groups import GROUP_HEADER, group_headers
 from leveret.tasks.support.public_data import printable
-from leveret.tasks.worker.attempt import Attempt
+from leveret.tasks.worker.attempts.attempt import Attempt
 
 from .start import Proceed, Start
 

@@ -8,13 +8,13 @@ from contextlib import nullcontext
 
 import trio
 
-from leveret.tasks.worker.attempt_keys import attempt_key
 from leveret.task_protocol.work_reports import ISOLATED_TASK, WorkReport
 from leveret.tasks.exceptions import Reject, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
-from leveret.tasks.worker.attempt import task_label
-from leveret.tasks.worker.decisions import Action
-from leveret.tasks.worker.poison_tasks import SuspectReporter
+from leveret.tasks.worker.attempts.attempt import task_label
+from leveret.tasks.worker.attempts.decisions import Action
+from leveret.tasks.worker.attempts.keys import attempt_key
+from leveret.tasks.worker.attempts.poison_tasks import SuspectReporter
 from leveret.tasks.worker.pools import fail_abandoned_task
 
 from .start import Proceed, Start

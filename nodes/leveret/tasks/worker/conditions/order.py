@@ -17,11 +17,11 @@ from collections.abc import Awaitable, Callable
 from functools import cache, partial
 
 from leveret.tasks.config.task_options import resolve_option
-from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.execution.runner import TaskResult
-from leveret.tasks.worker.attempt import Attempt
-from leveret.tasks.worker.decisions import POSTPONE_MIN_S, Action
-from leveret.tasks.worker.poison_tasks import SuspectReporter
+from leveret.tasks.transport.unique_keys import KEY_HEADER
+from leveret.tasks.worker.attempts.attempt import Attempt
+from leveret.tasks.worker.attempts.decisions import POSTPONE_MIN_S, Action
+from leveret.tasks.worker.attempts.poison_tasks import SuspectReporter
 
 from . import asyncio_loop, batch, due_time, group, isolation, permits, rate, slot, unique_key
 from .start import Proceed, Start

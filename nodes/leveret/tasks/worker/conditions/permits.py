@@ -15,8 +15,6 @@ name through a key, like those of unique tasks. If two workers race, the loser d
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import logging
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
@@ -26,11 +24,10 @@ from functools import partial
 from itertools import islice
 from math import inf
 from secrets import token_hex
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
-from leveret.tasks.worker.decisions import RequeueMessage
 from leveret.amqp.fields import Table
 from leveret.amqp.system_queues import system_mark
 from leveret.client import (
@@ -47,32 +44,33 @@ from leveret.client.capabilities import Capabilities
 from leveret.task_protocol import clock
 from leveret.task_protocol.work_reports import CLUSTER_RATE_LIMIT, WorkReport
 from leveret.tasks import states
-from leveret.tasks.calls.message_groups import (
+from leveret.tasks.app.task import Task
+from leveret.tasks.config.limits import limits_of
+from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
+from leveret.tasks.execution.runner import TaskResult
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.operations import OperationChannel
+from leveret.tasks.sending.message_groups import (
     GROUP_HEADER,
     check_group_options,
     check_task_limits,
     key_of,
 )
-from leveret.tasks.config.limits import limits_of
-from leveret.tasks.endpoint.async_transport import AsyncTransport
-from leveret.tasks.endpoint.operations import OperationChannel
-from leveret.tasks.endpoint.unique_keys import (
+from leveret.tasks.support.public_data import printable
+from leveret.tasks.transport.async_transport import AsyncTransport
+from leveret.tasks.transport.unique_keys import (
     acquire_key,
     declare_key_queue,
     key_queue_name,
     key_text,
     release_key,
 )
-from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
-from leveret.tasks.execution.runner import TaskResult
-from leveret.tasks.protocol.message import Request
-from leveret.tasks.support.public_data import printable
-from leveret.tasks.task import Task
-from leveret.tasks.worker import abandoned
-from leveret.tasks.worker.attempt import Attempt, revoked_result
-from leveret.tasks.worker.batched_lookup import lookup_channel
-from leveret.tasks.worker.crash_journal import CrashJournal
-from leveret.tasks.worker.events import REASON_EXPIRED
+from leveret.tasks.worker.attempts.attempt import Attempt, revoked_result
+from leveret.tasks.worker.attempts.batched_lookup import lookup_channel
+from leveret.tasks.worker.attempts.crash_journal import CrashJournal
+from leveret.tasks.worker.attempts.decisions import RequeueMessage
+from leveret.tasks.worker.pools import abandoned
+from leveret.tasks.worker.reporting.events import REASON_EXPIRED
 
 from .start import Proceed, Start
 from .wait_list import WaitList

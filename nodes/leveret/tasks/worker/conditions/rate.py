@@ -4,10 +4,10 @@ from collections import defaultdict
 
 import trio
 
-from leveret.tasks.worker.decisions import RequeueMessage
 from leveret.task_protocol.work_reports import RATE_LIMIT, WorkReport
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.execution.runner import TaskResult
+from leveret.tasks.worker.attempts.decisions import RequeueMessage
 
 from .start import Proceed, Start
 

@@ -14,18 +14,18 @@ import trio
 
 from leveret.task_protocol import clock
 from leveret.tasks.config.task_options import resolve_option
-from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.execution.runner import TaskResult, run_task
-from leveret.tasks.worker.attempt import Attempt
-from leveret.tasks.worker.claim import Resource
-from leveret.tasks.worker.decisions import RequeueMessage
-from leveret.tasks.worker.early_acks import EarlyAckBatcher
-from leveret.tasks.worker.finalizer import TaskFinalizer
-from leveret.tasks.worker.ownership import TaskOwnership
+from leveret.tasks.protocol.batch import OutgoingBatch
+from leveret.tasks.worker.attempts.attempt import Attempt
+from leveret.tasks.worker.attempts.claim import Resource
+from leveret.tasks.worker.attempts.decisions import RequeueMessage
+from leveret.tasks.worker.intake.early_acks import EarlyAckBatcher
+from leveret.tasks.worker.ownership.owner import TaskOwnership
 from leveret.tasks.worker.pools import TimeLimits, thread_pool
-from leveret.tasks.worker.publication import is_plain_success
-from leveret.tasks.worker.request import finish_request_hooks, start_request_hooks
-from leveret.tasks.worker.task_context import AttemptContext
+from leveret.tasks.worker.pools.request_hooks import finish_request_hooks, start_request_hooks
+from leveret.tasks.worker.pools.task_context import AttemptContext
+from leveret.tasks.worker.reporting.finalizer import TaskFinalizer
+from leveret.tasks.worker.reporting.publication import is_plain_success
 
 from . import due_time
 from .start import Start

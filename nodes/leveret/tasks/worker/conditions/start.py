@@ -16,10 +16,10 @@ from leveret.tasks import states
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.worker.attempt import Attempt
-from leveret.tasks.worker.decisions import Action
+from leveret.tasks.worker.attempts.attempt import Attempt
+from leveret.tasks.worker.attempts.decisions import Action
 from leveret.tasks.worker.pools import TimeLimits, thread_pool
-from leveret.tasks.worker.progress import ProgressReporter
+from leveret.tasks.worker.reporting.progress import ProgressReporter
 
 if TYPE_CHECKING:
     from leveret.tasks.worker.worker_state import WorkerState

@@ -22,11 +22,16 @@ from leveret.extensions.resumption import Announce, Announced, digest_of
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import states
-from leveret.tasks.calls.message_groups import GROUP_HEADER, retry_headers
-from leveret.tasks.calls.unique import inherits_key, key_headers
 from leveret.tasks.config.task_options import TaskOptions
-from leveret.tasks.endpoint.async_transport import AsyncTransport
-from leveret.tasks.endpoint.unique_keys import (
+from leveret.tasks.exceptions import InvalidTaskError
+from leveret.tasks.execution.runner import REPLACED, TaskResult
+from leveret.tasks.execution.step_errors import is_step
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.sending.message_groups import GROUP_HEADER, retry_headers
+from leveret.tasks.sending.unique import inherits_key, key_headers
+from leveret.tasks.support.public_data import printable
+from leveret.tasks.transport.async_transport import AsyncTransport
+from leveret.tasks.transport.unique_keys import (
     ANY_QUEUE,
     KEY_HEADER,
     KEY_TTL_HEADER,
@@ -38,17 +43,12 @@ from leveret.tasks.endpoint.unique_keys import (
     release_key,
     remove_late_marker,
 )
-from leveret.tasks.exceptions import InvalidTaskError
-from leveret.tasks.execution.runner import REPLACED, TaskResult
-from leveret.tasks.execution.step_errors import is_step
-from leveret.tasks.protocol.message import Request
-from leveret.tasks.support.public_data import printable
-from leveret.tasks.worker import abandoned
-from leveret.tasks.worker.attempt import Attempt, ReceivedCall
-from leveret.tasks.worker.batched_lookup import cancel_on_interruption, lookup_channel
-from leveret.tasks.worker.decisions import RequeueMessage
-from leveret.tasks.worker.held_messages import MustWait
-from leveret.tasks.worker.ownership import TaskOwnership
+from leveret.tasks.worker.attempts.attempt import Attempt, ReceivedCall
+from leveret.tasks.worker.attempts.batched_lookup import cancel_on_interruption, lookup_channel
+from leveret.tasks.worker.attempts.decisions import RequeueMessage
+from leveret.tasks.worker.intake.held_messages import MustWait
+from leveret.tasks.worker.ownership.owner import TaskOwnership
+from leveret.tasks.worker.pools import abandoned
 
 from .start import Proceed, Start
 

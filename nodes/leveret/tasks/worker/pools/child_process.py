@@ -29,6 +29,7 @@ from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.tasks import signals, states
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import SoftTimeLimitExceeded
+from leveret.tasks.execution import follow_ups
 from leveret.tasks.execution.runner import (
     TaskKilled,
     TaskResult,
@@ -37,14 +38,13 @@ from leveret.tasks.execution.runner import (
     run_with_time_limits,
 )
 from leveret.tasks.execution.step_errors import PickledByState, is_step
+from leveret.tasks.execution.termination import is_shielded, take_stop
 from leveret.tasks.protocol.message import CustomEvent, ItemOutcome, Request
-from leveret.tasks.runtime.termination import is_shielded, take_stop
 from leveret.tasks.support import hooks
-from leveret.tasks.worker import follow_ups
-from leveret.tasks.worker.log_file import LogFile
 
 from .child_pipe import ChildPipe
 from .child_set_up import WorkerStart, set_up_process, set_up_spawned_child
+from .log_file import LogFile
 from .portable import dumps_if_plain, portable, portable_error
 
 if TYPE_CHECKING:

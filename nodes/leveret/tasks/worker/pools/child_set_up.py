@@ -19,9 +19,9 @@ from leveret.tasks.app.loader import find_app
 from leveret.tasks.bootsteps import Blueprint
 from leveret.tasks.config import dialects
 from leveret.tasks.support import gevent_loop
-from leveret.tasks.worker.timer import Timer
 
 from .portable import portable
+from .timer import Timer
 
 if TYPE_CHECKING:
     from leveret.tasks.app import App

@@ -25,6 +25,7 @@ from outcome import Outcome, capture
 
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.tasks import states
+from leveret.tasks.app.task import Task
 from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import (
     Reject,
@@ -38,16 +39,15 @@ from leveret.tasks.execution.runner import (
     run_task,
     run_with_time_limits,
 )
+from leveret.tasks.execution.termination import stop_delay_s
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.runtime.termination import stop_delay_s
 from leveret.tasks.support import gevent_loop
-from leveret.tasks.task import Task
-from leveret.tasks.worker.autoscale import CONCURRENCY_MAX
-from leveret.tasks.worker.task_context import AttemptContext
 
 from . import greenlets, thread_pool
+from .autoscale import CONCURRENCY_MAX
 from .processes import OnStart, ProcessPool, TimeLimits
 from .solo import MainThreadRunner
+from .task_context import AttemptContext
 
 T = TypeVar("T")
 

@@ -21,7 +21,7 @@ from leveret.tasks.protocol.error_state import response_stand_in
 from leveret.tasks.protocol.library_errors import is_unread_response
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.stored_errors import TASK_STATE_KEY, exception_to_dict
-from leveret.tasks.signature import signature
+from leveret.tasks.sending.signature import signature
 from leveret.tasks.support.public_data import printable
 
 

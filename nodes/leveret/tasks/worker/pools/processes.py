@@ -24,13 +24,11 @@ import trio
 
 from leveret.tasks import signals
 from leveret.tasks.app import App
-from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.exceptions import TimeLimitExceeded, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
+from leveret.tasks.execution.termination import time_left_s
+from leveret.tasks.protocol.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.runtime.termination import time_left_s
-from leveret.tasks.worker.log_file import LogFile
-from leveret.tasks.worker.task_context import AttemptContext
 
 from .child_pipe import ChildPipe
 from .child_process import (
@@ -49,6 +47,8 @@ from .child_process import (
 )
 from .child_set_up import WorkerStart
 from .fork_server import ForkedProcess, ForkServer
+from .log_file import LogFile
+from .task_context import AttemptContext
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -20,8 +20,8 @@ import trio
 from outcome import Outcome, capture
 
 from leveret.client.blocking.waits import wait_for_item
-from leveret.tasks.endpoint.async_bridge import await_future
 from leveret.tasks.execution.runner import TaskKilled
+from leveret.tasks.support.async_bridge import await_future
 
 T = TypeVar("T")
 

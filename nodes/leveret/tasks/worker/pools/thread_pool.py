@@ -23,7 +23,7 @@ from typing import Any, Final, TypeVar
 import trio
 from outcome import Outcome, capture
 
-from leveret.tasks.endpoint.direct_reply import STORE_DELAY_S
+from leveret.tasks.results.direct_reply import STORE_DELAY_S
 
 T = TypeVar("T")
 SLOT_TIME_SLICE_S: Final = 0.1

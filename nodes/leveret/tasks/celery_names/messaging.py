@@ -1,9 +1,0 @@
-"""Provides `establish_connection` for programs that import `celery.messaging`."""
-
-from __future__ import annotations
-
-from leveret.tasks.runtime.current import current_app
-
-from .local import Proxy
-
-establish_connection = Proxy(lambda: current_app.connection)

@@ -1,4 +1,0 @@
-"""Lets the blocking hooks of an `async def` task use both its asyncio loop and Django's ORM.
-
-`runtime/hook_thread.py` loads this package for the apps that need it.
-"""

@@ -1,0 +1,10 @@
+"""Provides the names that programs import from `kombu.utils`."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from ...utils.imports import symbol_by_name
+from .uuid import uuid
+
+__all__ = ["cached_property", "symbol_by_name", "uuid"]

@@ -1,0 +1,13 @@
+"""Conversions between `str` and `bytes`, as in `kombu.utils.encoding`."""
+
+from __future__ import annotations
+
+from ...utils.encoding import (
+    bytes_to_str,
+    ensure_bytes,
+    safe_repr,
+    safe_str,
+    str_to_bytes,
+)
+
+__all__ = ["bytes_to_str", "ensure_bytes", "safe_repr", "safe_str", "str_to_bytes"]

@@ -1,0 +1,121 @@
+"""The messages that one call sends, and the queues that they need."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from leveret.task_protocol import clock
+
+from .message import delay_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from contextvars import Context
+
+    from leveret.client import Properties
+
+    from .routing import Queue
+
+CHUNK_MESSAGES_MAX: Final = 1_000
+"""The maximum number of unconfirmed messages per call. Larger calls are sent in chunks.
+
+This keeps a very large call from blocking the event loop or hitting the publish timeout."""
+
+
+class OutgoingMessage(NamedTuple):
+    """A message with its destination.
+
+    queue: a queue to declare first, unless it is known to exist.
+    declare: if given, declare the durable queue `routing_key` with these arguments first.
+    context: the context variables of its publish signals.
+    """
+
+    exchange: str
+    routing_key: str
+    properties: Properties
+    body: bytes
+    queue: Queue | None = None
+    declare: Mapping[str, Any] | None = None
+    context: Context | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OutgoingMessage, self[:-1]  # a context can't be pickled
+
+
+def is_call(outgoing: OutgoingMessage) -> bool:
+    """Return whether a message calls a task."""
+    return "task" in (outgoing.properties.headers or {})
+
+
+class ReservedNumbers(NamedTuple):
+    """The sequence numbers of a publisher that only one batch uses, from `first` up to `stop`."""
+
+    publisher: str
+    first: int
+    stop: int
+
+    def for_chunk(self, start: int, length: int) -> tuple[str, int] | None:
+        """Return the publisher and first number of a chunk, or None if there are too few."""
+        if start:
+            return f"{self.publisher}/{self.first}/{start}", 1
+        return (self.publisher, self.first) if self.first + length <= self.stop else None
+
+
+class OutgoingBatch:
+    """The messages that one task call publishes, and the queues to declare only for that call."""
+
+    __slots__ = (
+        "is_announced",
+        "is_committed",
+        "messages",
+        "numbers",
+        "own_ids",
+        "queues",
+        "unsendable",
+    )
+
+    def __init__(self, messages: Iterable[OutgoingMessage] = ()) -> None:
+        self.queues: list[Queue] = []
+        self.messages = list(messages)
+        self.own_ids: Mapping[str, int] | None = None
+        """The numbers of the calls whose IDs may be in use, by ID. See `sending/own_ids.py`."""
+        self.is_committed = False
+        """Whether its caller has returned, because an outbox sends it."""
+        self.is_announced = False
+        """Whether `after_task_publish` is left to an outbox."""
+        self.numbers: ReservedNumbers | None = None
+        """By these, the broker drops the messages if anybody sends this batch again."""
+        self.unsendable: OutgoingMessage | None = None
+        """The message whose permanent error has ended the last attempt to send the batch."""
+
+    def extend(self, other: OutgoingBatch) -> None:
+        """Add the queues and messages of another batch."""
+        self.queues += other.queues
+        self.messages += other.messages
+
+    def step_through_chunks(self) -> Iterator[tuple[str, int] | None]:
+        """Split the messages into chunks, and yield once per chunk with `messages` set to it.
+
+        Each chunk has at most `CHUNK_MESSAGES_MAX` messages. With `numbers`, this yields the
+        chunk's publisher and first number.
+        """
+        all_messages = self.messages
+        stop = len(all_messages)
+        if not stop and self.queues:
+            stop = 1  # one empty chunk, so that the queues are declared
+        for start in range(0, stop, CHUNK_MESSAGES_MAX):
+            self.messages = all_messages[start : start + CHUNK_MESSAGES_MAX]
+            if len(all_messages) > CHUNK_MESSAGES_MAX:
+                refresh_delays(self.messages)
+            yield self.numbers and self.numbers.for_chunk(start, len(self.messages))
+
+
+def refresh_delays(messages: Sequence[OutgoingMessage]) -> None:
+    """Recompute `x-delay` from the ETA, for messages sent long after they were built."""
+    now = clock.now()
+    for outgoing in messages:
+        headers = outgoing.properties.headers or {}
+        if "x-delay" in headers and headers.get("eta"):
+            remaining = datetime.fromisoformat(str(headers["eta"])) - now
+            headers["x-delay"] = delay_ms(remaining)

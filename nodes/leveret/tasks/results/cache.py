@@ -1,0 +1,393 @@
+"""A process's cache of task results, and the futures that wait for them.
+
+Workers send each state of a task to the queue that the call named. The states are cached, so a
+result can be read many times. A result stays as long as the program has a handle to it, or while
+the cache holds at most `CACHED_RESULTS_MAX` results.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Future
+from datetime import datetime
+from typing import Any, Final
+from weakref import WeakValueDictionary, finalize
+
+from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
+from leveret.task_protocol import clock
+from leveret.task_protocol.calls import truncated_repr
+from leveret.task_protocol.ids import is_own_id, next_number, number_of
+from leveret.task_protocol.lifetimes import DUE_HEADER, keep_header
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report
+from leveret.task_protocol.results import (
+    CALL_NUMBER_HEADER,
+    RUNTIME_HEADER,
+    TASK_NAME_HEADER,
+    WORKER_HEADER,
+    TaskMeta,
+    state_properties,
+)
+from leveret.tasks import states
+from leveret.tasks.config.configuration import Configuration
+from leveret.tasks.exceptions import BackendGetMetaError, TaskRevokedError
+from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.batch import OutgoingMessage
+from leveret.tasks.protocol.stored_errors import exception_from_dict
+
+log = logging.getLogger("leveret.tasks.replies")
+
+ABORTED: Final = "ABORTED"
+"""The state that asks a running task to stop."""
+CACHED_RESULTS_MAX: Final = 10_000
+"""The cache's size limit. Beyond it, the oldest results without a handle are evicted."""
+SMALL_RESULT_BYTES_MAX: Final = 2048
+"""A larger result is cached only while it has a handle, if it can be read from the broker again."""
+Listener = Callable[[dict[str, Any]], object]
+"""Gets each state of a task, in wire format."""
+
+
+class ResultPin:
+    """A token that keeps a task's result in the cache while any `AsyncResult` references it."""
+
+    __slots__ = ("__weakref__", "complete_since", "has_large_result")
+
+    complete_since: object
+    """The cache's `_last_gap` if no state of the task has been missed since, or else None."""
+    has_large_result: bool
+
+
+def discarded_error(task_id: str) -> BackendGetMetaError:
+    """Return the error for an evicted result that can't be read again."""
+    return BackendGetMetaError(
+        f"the result of task {task_id} was discarded, because your program did not keep the "
+        "AsyncResult that delay() returned. Keep that object, or use a Leveret broker, which "
+        "stores results"
+    )
+
+
+def unreadable_end(task_id: str, cause: Exception) -> TaskMeta:
+    """Return the state that stands for an end which this process can't decode."""
+    error = BackendGetMetaError(
+        f"task {task_id} has ended, and may have succeeded, but this process cannot read its "
+        f"result: {cause}. Check result_serializer and result_accept_content"
+    )
+    return TaskMeta(task_id, states.FAILURE, error, is_unreadable=True)
+
+
+def decoded_result(meta: TaskMeta) -> object:
+    """Return the result value of a state, rebuilding a serialized exception."""
+    result = meta.result
+    if meta.status in states.EXCEPTION_STATES and isinstance(result, dict) and "exc_type" in result:
+        return exception_from_dict(result)
+    if meta.status in states.EXCEPTION_STATES and not isinstance(result, BaseException):
+        return TaskRevokedError(str(result)) if meta.status == states.REVOKED else Exception(result)
+    return result
+
+
+def state_message(
+    meta: TaskMeta,
+    reply_to: str,
+    correlation_id: str | None,
+    serializer: str,
+    *,
+    finished_attempt: int | None = None,
+    run_headers: Mapping[str, Any] | None = None,
+) -> OutgoingMessage:
+    """Return the message that reports a task's state.
+
+    finished_attempt: the number of the attempt that this state ends, if any.
+    run_headers: further headers, from `describe_run`.
+
+    Raises:
+        TypeError, ValueError: the value can't be serialized.
+    """
+    content = meta.to_wire()
+    try:
+        (content_type, encoding, body), types = _encode_state(content, serializer)
+    except Exception:  # a serializer may raise anything
+        if not (content.get("args") or content.get("kwargs")):
+            raise
+        # The copy of the arguments is only for display, so it must not fail the task.
+        content["args"] = list(map(truncated_repr, content.get("args") or ()))
+        kwargs = content.get("kwargs") or {}
+        content["kwargs"] = {name: truncated_repr(value) for name, value in kwargs.items()}
+        (content_type, encoding, body), types = _encode_state(content, serializer)
+    headers = {**(run_headers or {}), **types}
+    if meta.call_number:
+        headers[CALL_NUMBER_HEADER] = meta.call_number
+    properties = state_properties(
+        meta.task_id, meta.status, content_type, encoding, headers, finished_attempt
+    )
+    if reply_to != RESULT_STREAM:  # there it is the key, which must be the task's ID
+        properties.correlation_id = correlation_id
+    return OutgoingMessage("", reply_to, properties, body)
+
+
+def _encode_state(
+    content: dict[str, Any], serializer: str
+) -> tuple[serialization.EncodedBody, dict[str, str]]:
+    """Return the body of a state's message, and the header with its type tags."""
+    encoded = serialization.encode(content, serializer)
+    typed = {**content, "children": None}  # their tuples mean nothing
+    if content.get("args") is not None:
+        typed["args"] = list(content["args"])
+    return encoded, serialization.type_headers(typed, encoded)
+
+
+def describe_run(task: str | None, worker: str | None, runtime_s: float | None) -> dict[str, Any]:
+    """Return the result headers that describe a run, for tools that list results."""
+    headers = {TASK_NAME_HEADER: task, WORKER_HEADER: worker, RUNTIME_HEADER: runtime_s}
+    return {name: value for name, value in headers.items() if value is not None}
+
+
+def pending_state_message(
+    task: Mapping[str, Any], conf: Configuration, eta: object
+) -> OutgoingMessage:
+    """Return the PENDING state message for the signature `task`, which was just called."""
+    id_ = task["options"]["task_id"]
+    reply_to = task["options"]["reply_to"]
+    call = {"name": task["task"], "args": task["args"], "kwargs": task["kwargs"]}
+    headers: dict[str, object] = {**keep_header(conf.result_expires)}
+    if eta:
+        headers[DUE_HEADER] = eta
+    meta = TaskMeta(id_, extended=call)
+    return state_message(meta, reply_to, id_, conf.result_serializer, run_headers=headers)
+
+
+class ResultCache:
+    """A thread-safe cache of the latest state of each task."""
+
+    def __init__(self) -> None:
+        self._lock = interruptible_lock()
+        self._metas: OrderedDict[str, TaskMeta] = OrderedDict()
+        self._waiters: dict[str, dict[Future[TaskMeta], Listener | None]] = {}
+        self._pins: WeakValueDictionary[str, ResultPin] = WeakValueDictionary()
+        self._evicted_ids: OrderedDict[str, None] = OrderedDict()
+        """The IDs of finished tasks whose results were evicted."""
+        self._newest_evicted = -1
+        """The highest `number_of` an evicted ID of this process. The results of tasks with this or
+        a lower number may be missing from the cache, unless they have been pinned all along."""
+        self._unpinned: list[str] = []
+        """The large results that are still to be dropped."""
+        self._last_gap = object()
+        """Replaced each time that results may have been lost, whether they were pinned or not."""
+
+    def pin(self, task_id: str) -> ResultPin:
+        """Keep a task's result cached for as long as the returned token is referenced."""
+        token = self._pins.get(task_id)
+        if token is None:
+            self._pins[task_id] = token = ResultPin()
+            is_newer = number_of(task_id) > self._newest_evicted
+            token.complete_since = self._last_gap if is_newer else None
+            token.has_large_result = False
+        return token
+
+    def keep_while_pinned(self, task_id: str) -> bool:
+        """Prepare for a large state, which is cached only while the task is pinned.
+
+        Return whether to record the state.
+        """
+        with self._lock:
+            if is_own_id(task_id):
+                self._newest_evicted = max(self._newest_evicted, number_of(task_id))
+            token = self._pins.get(task_id)
+            if token is None:
+                self._metas.pop(task_id, None)  # an earlier state is out of date
+            elif not token.has_large_result:
+                token.has_large_result = True
+                finalize(token, self._drop_unpinned, task_id).atexit = False
+        return token is not None
+
+    def _drop_unpinned(self, task_id: str) -> None:
+        # The garbage collector calls this at any point, even while this thread holds the lock.
+        self._unpinned.append(task_id)
+        if self._lock._is_owned():  # type: ignore[attr-defined]
+            return
+        try:
+            if self._lock.acquire(blocking=False):
+                while self._unpinned:
+                    if (task_id := self._unpinned.pop()) not in self._pins:
+                        self._metas.pop(task_id, None)
+        finally:
+            try:  # noqa: SIM105 - a signal handler could raise in `suppress`
+                self._lock.release()
+            except RuntimeError:  # it wasn't acquired
+                pass
+
+    def may_have_missed(self, task_id: str) -> bool:
+        """Return whether the cache may lack the result of a task that this process called.
+
+        Such a result must be read from the broker.
+        """
+        if number_of(task_id) > self._newest_evicted:
+            return False
+        token = self._pins.get(task_id)
+        return token is None or token.complete_since is not self._last_gap
+
+    def mark_gap(self) -> None:
+        """Note that the results of all earlier calls may never arrive by themselves."""
+        with self._lock:
+            self._newest_evicted = next_number()
+            self._last_gap = object()
+
+    def record(self, meta: TaskMeta, timestamp: object = None) -> None:
+        """Record a reported state, if it replaces the cached one.
+
+        timestamp: the time from the message's header; by default, the current time.
+        """
+        now = datetime.fromisoformat(timestamp) if isinstance(timestamp, str) else clock.now()
+        with self._lock:
+            old = self._metas.get(meta.task_id)
+            if old is None or Report.from_meta(meta).begins_call(Report.from_meta(old)):
+                meta.history = [(meta.status, now)]
+            elif not Report.from_meta(meta).replaces(Report.from_meta(old)):
+                return
+            else:
+                entry = meta.status, now
+                known = old.history_index or set(old.history)
+                if entry not in known:
+                    if old.is_ready:  # A new run replaces that end.
+                        known.difference_update(old.history[-1:])
+                        old.history = old.history[:-1]
+                    known.add(entry)
+                    old.history.append(entry)
+                elif old.history[-1:] != [entry]:
+                    return  # each lookup of another process's task replays all its states
+                meta.extended = meta.extended or old.extended
+                meta.call_number = meta.call_number or old.call_number
+                meta.history = old.history
+                meta.history_index = known
+            is_ready = meta.is_ready
+            if is_ready:
+                meta.date_done = now
+            self._metas[meta.task_id] = meta
+            self._metas.move_to_end(meta.task_id)
+            # A copy, because it is used outside the lock.
+            waiting = self._waiters.get(meta.task_id, {}).copy()
+            if is_ready:
+                self._waiters.pop(meta.task_id, None)
+            self._shrink()
+        for listener in filter(None, waiting.values()):
+            _notify_listener(listener, meta)
+        if is_ready:
+            for future in waiting:
+                if future.set_running_or_notify_cancel():
+                    future.set_result(meta)
+
+    def begin_call(self, task_id: str, number: int) -> None:
+        """Drop the state of a task's earlier calls, and ignore those that are still to come."""
+        with self._lock:
+            if number > self.meta(task_id).call_number:
+                self._metas[task_id] = TaskMeta(task_id, call_number=number)
+                self._metas.move_to_end(task_id)
+                self._shrink()
+
+    def _shrink(self) -> None:
+        # A call adds at most one result, so evicting up to two lets an oversized cache shrink.
+        # The cache can grow beyond its limit while `AsyncResult` objects pin their results.
+        for _ in range(min(len(self._metas) - CACHED_RESULTS_MAX, 2)):
+            self._evict_oldest()
+
+    def _evict_oldest(self) -> None:
+        if (oldest := next(iter(self._metas))) in self._pins:
+            self._metas.move_to_end(oldest)
+        else:
+            self._evict(oldest)
+
+    def _evict(self, task_id: str) -> None:
+        meta = self._metas.pop(task_id)
+        if not is_own_id(task_id):
+            return
+        self._newest_evicted = max(self._newest_evicted, number_of(task_id))
+        if meta.is_ready:
+            self._evicted_ids[task_id] = None
+            if len(self._evicted_ids) > CACHED_RESULTS_MAX:
+                self._evicted_ids.popitem(last=False)
+
+    def was_evicted(self, task_id: str) -> bool:
+        """Return whether a task's result arrived but has been evicted since."""
+        with self._lock:
+            return task_id in self._evicted_ids and task_id not in self._metas
+
+    def has_final_state(self, task_id: str) -> bool:
+        """Return whether the cache holds a final state."""
+        cached = self._metas.get(task_id)
+        return cached is not None and cached.is_ready
+
+    def end_of(self, task_id: str) -> Report | None:
+        """Return the report of the cached state, if that is final."""
+        cached = self._metas.get(task_id)
+        if cached is None or cached.status not in states.READY_STATES:
+            return None
+        return Report.from_meta(cached)
+
+    def meta(self, task_id: str) -> TaskMeta:
+        """Return a task's cached state, or PENDING if there is none."""
+        with self._lock:
+            return self._metas.get(task_id) or TaskMeta(task_id)
+
+    def status(self, task_id: str) -> str:
+        """Return `meta(task_id).status`, without building a state for a pending task."""
+        with self._lock:
+            meta = self._metas.get(task_id)
+        return states.PENDING if meta is None else meta.status
+
+    def when_ready(self, task_id: str, listener: Listener | None = None) -> Future[TaskMeta]:
+        """Return a future that completes when the task has finished.
+
+        listener: called with the cached state and with each later one, in wire format.
+        """
+        future: Future[TaskMeta] = InterruptibleFuture()
+        notified: TaskMeta | None = None
+        while True:
+            with self._lock:
+                cached = self._metas.get(task_id)
+                if listener is None or cached is None or cached is notified or not cached.history:
+                    if cached is None or not cached.is_ready:
+                        self._waiters.setdefault(task_id, {})[future] = listener
+                        return future
+                    break
+            # Call the listener outside the lock, because it may read other results.
+            notified = cached
+            _notify_listener(listener, cached)
+        future.set_result(cached)
+        return future
+
+    def fail_waiters(self, error: Exception) -> None:
+        """Fail all waiting futures with `error`, because the result consumer was lost."""
+        self.mark_gap()
+        self.fail_waiters_of(error, self._waiters)
+
+    def fail_waiters_of(self, error: BaseException, task_ids: Iterable[str]) -> None:
+        """Fail the futures that wait for these tasks."""
+        with self._lock:
+            waiting = [one for task_id in list(task_ids) for one in self._waiters.pop(task_id, ())]
+        for future in waiting:
+            if future.set_running_or_notify_cancel():
+                future.set_exception(error)
+
+    def cancel_wait(self, task_id: str, future: Future[TaskMeta]) -> None:
+        """Unregister a future that `when_ready` returned."""
+        with self._lock:
+            waiting = self._waiters.get(task_id, {})
+            waiting.pop(future, None)
+            if not waiting:
+                self._waiters.pop(task_id, None)
+
+    def forget(self, task_id: str) -> None:
+        """Remove a task's state from the cache."""
+        with self._lock:
+            if task_id in self._metas:
+                self._evict(task_id)
+                if (token := self._pins.get(task_id)) is not None:
+                    token.complete_since = None
+
+
+def _notify_listener(listener: Listener, meta: TaskMeta) -> None:
+    try:
+        listener(meta.to_wire())
+    except Exception:
+        log.exception("your on_message callback failed for task %s", meta.task_id)

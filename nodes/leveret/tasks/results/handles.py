@@ -1,0 +1,828 @@
+"""Handles to the state and return value of a task or a group of tasks.
+
+Threads wait with `result.get(timeout=10)`. Trio and asyncio code uses `await result`.
+"""
+
+from __future__ import annotations
+
+import builtins
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from uuid import UUID
+
+from leveret.task_protocol.ids import id_text
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import EXTENDED_FIELDS, TaskMeta
+from leveret.tasks import states
+from leveret.tasks.exceptions import (
+    ImproperlyConfigured,
+    TaskRevokedError,
+    TimeoutError,  # noqa: A004
+)
+from leveret.tasks.protocol.deadlines import BrokerTimeout, Deadline
+from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.support.async_bridge import await_future
+from leveret.tasks.support.current import current_app
+from leveret.tasks.support.unused_keywords import check_unused
+
+from .base import ResultBase, control_options
+from .cache import decoded_result, discarded_error
+from .join_guard import (  # noqa: F401 - where Celery has it
+    allow_join_result,
+    check_join_allowed,
+    finishing_task_meta,
+    within_task,
+)
+from .updates import Subscription, Update, Updates
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
+    from datetime import datetime
+
+    from leveret.tasks import App
+    from leveret.tasks.execution.runnable import RunnableTask
+    from leveret.tasks.transport import Endpoint
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+DEFAULT_INTERVAL_S: Final = 0.5
+"""The default number of seconds between calls of the `on_interval` callback of `get`."""
+OWN_WATCH_S: Final = 0.2
+"""How long `get` waits on the watch of its look-up, before it joins the process's shared one.
+Starting that takes more round trips."""
+
+
+class AsyncResult(ResultBase, Generic[T]):
+    """The state and the return value of one task.
+
+    In a chain, `parent` is the result of the previous task.
+    """
+
+    ignored = False
+    """Whether the task has `ignore_result` set, in which case no result will arrive."""
+    _task: RunnableTask[..., Any, Any] | None = None
+    """The task, if it is known. Its return annotation gives the value its type."""
+    _keeps_tags = False
+    """Whether the value is returned with its type tags, because a workflow converts it."""
+
+    def __init__(
+        self,
+        id: str | UUID,  # noqa: A002 - Celery's name
+        backend: object = None,
+        task_name: str | None = None,
+        app: Endpoint | None = None,
+        parent: AnyResult | None = None,
+    ) -> None:
+        del backend, task_name
+        if id is None:
+            raise ValueError("AsyncResult needs the id of a task, not None")
+        self.id = id_text(id)
+        self.app = _resolve_app(self, app)
+        self.parent = parent
+        self._cache_pin = self.app._results.cache.pin(self.id)
+
+    @property
+    def task_id(self) -> str:
+        """An alias of `id`."""
+        return self.id
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return result_from_tuple, (self.as_tuple(),)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: {self.id}>"
+
+    def __str__(self) -> str:
+        return self.id
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, AsyncResult):
+            return self.id == other.id
+        return self.id == id_text(other) if isinstance(other, str | UUID) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
+    # State
+
+    @property
+    def _meta(self) -> TaskMeta:
+        meta = finishing_task_meta(self.id) or self.app._results.look_up(self.id, is_poll=True)
+        if meta.is_unreadable:
+            raise meta.result
+        return meta
+
+    def _get_task_meta(self) -> dict[str, Any]:
+        """Return the task's state and result as a dictionary.
+
+        This method is private in Celery too, but other projects call it.
+        """
+        meta = self._meta
+        return {**meta.to_wire(), "result": decoded_result(meta), "date_done": meta.date_done}
+
+    def exists(self) -> bool:
+        """Return whether a state is stored for the task.
+
+        A waiting task has a state only if `task_track_called` is on.
+        """
+        return bool(self._meta.history)
+
+    @property
+    def state(self) -> str:
+        """The task's state: one of `states`, or a custom one."""
+        return self._meta.status
+
+    status = state
+
+    @property
+    def history(self) -> list[tuple[str, datetime]]:
+        """The states that the task has gone through, each with its time."""
+        return (finishing_task_meta(self.id) or self.app._results.look_up(self.id)).history.copy()
+
+    def ready(self) -> bool:
+        """Return whether the task has finished."""
+        return self._meta.is_ready
+
+    def successful(self) -> bool:
+        """Return whether the task has succeeded."""
+        return self.state == states.SUCCESS
+
+    def failed(self) -> bool:
+        """Return whether the task has failed."""
+        return self.state == states.FAILURE
+
+    @property
+    def result(self) -> T | BaseException | None:
+        """The return value, the exception, the `meta` of `update_state`, or None."""
+        return cast("T | BaseException | None", self._decode(self._meta))
+
+    info = result
+
+    @property
+    def traceback(self) -> str | None:
+        """The traceback, if the task has failed."""
+        return self._meta.traceback
+
+    def __getattr__(self, name: str) -> Any:
+        """Return extended metadata, which the worker stores if `result_extended` is on."""
+        if name in EXTENDED_FIELDS:
+            return self._meta.extended.get(name)
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+    @property
+    def date_done(self) -> datetime | None:
+        """The time at which the task finished."""
+        return self._meta.date_done
+
+    @property
+    def children(self) -> list[AnyResult]:
+        """The results of the tasks that this task has called."""
+        return [result_from_tuple(child, self.app) for child in self._meta.children]
+
+    # Waiting
+
+    def get(
+        self,
+        timeout: float | None = None,
+        propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
+        interval: float | None = None,
+        *,
+        disable_sync_subtasks: bool = True,
+        callback: Callable[[str, Any], None] | None = None,
+        on_message: Callable[[dict[str, Any]], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        **unused: object,
+    ) -> T:
+        """Wait for the task, and return its value. Return None at once if it ignores its result.
+
+        - `timeout`: how many seconds to wait.
+        - `propagate`: raise the task's exception, instead of returning it.
+        - `on_message`: called with the current state and each new one, possibly in another thread.
+        - `on_interval`: called every `interval` seconds during the wait.
+
+        Celery's other options are accepted, but have no effect.
+
+        Raises:
+            TimeoutError: the result didn't arrive in time.
+            BackendGetMetaError: the result was forgotten, and the broker doesn't store results.
+            RuntimeError: you called this inside a task.
+        """
+        if unused:
+            check_unused("AsyncResult.get", unused, "no_ack", "follow_parents")
+        if self.ignored:
+            return cast("T", None)
+        check_join_allowed(is_forbidden=disable_sync_subtasks)
+        self._check_results_enabled()
+        if (own_meta := finishing_task_meta(self.id)) is not None:
+            return self._value_or_raise(own_meta, propagate=propagate)
+        if self.app._results.has_stale_end(self.id):
+            self.app._results.refresh_end(self.id)
+        meta = self.app._results.cache.meta(self.id)
+        if on_message is not None or not meta.is_ready:
+            meta = self._wait_blocking(timeout, interval, on_message, on_interval)
+        value = self._value_or_raise(meta, propagate=propagate)
+        if callback is not None:
+            callback(self.id, value)
+        return value
+
+    wait = get
+
+    def _wait_blocking(
+        self,
+        timeout: float | None,
+        interval: float | None,
+        on_message: Callable[[dict[str, Any]], object] | None,
+        on_interval: Callable[[], object] | None,
+    ) -> TaskMeta:
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        future = self.app._results.cache.when_ready(self.id, on_message)
+        stop_watching = None
+        try:
+            look_up_s = math.inf if timeout is None else timeout
+            # `on_message` and Django's tables need the caller's own thread.
+            if on_message is not None or look_up_s <= OWN_WATCH_S or self.app._results.tables:
+                self.app._results.watch_in_thread(self.id, look_up_s, Deadline(timeout))
+            elif not self.app._results.is_pushed(self.id):
+                self.app._results.watch_in_thread(self.id, OWN_WATCH_S, Deadline(timeout))
+                if not future.done():
+                    stop_watching = self.app._results.watch(self.id, blocks=True)
+            if (
+                self.app._results.cache.was_evicted(self.id)
+                and self.app._results.reply_to() != RESULT_STREAM
+            ):
+                raise discarded_error(self.id)
+            while on_interval is not None and not future.done() and time.monotonic() < deadline:
+                with suppress(builtins.TimeoutError):
+                    future.result(min(interval or DEFAULT_INTERVAL_S, deadline - time.monotonic()))
+                on_interval()
+            return future.result(None if timeout is None else max(deadline - time.monotonic(), 0))
+        except BrokerTimeout:
+            raise
+        except builtins.TimeoutError:
+            raise TimeoutError(self._describe_timeout(timeout)) from None
+        finally:
+            self.app._results.cache.cancel_wait(self.id, future)
+            if stop_watching is not None:
+                stop_watching()
+
+    def _describe_timeout(self, timeout: float | None) -> str:
+        return (
+            f"the result of task {self.id} did not arrive within {timeout:g} s; the task's "
+            f"state is {self.app._results.cache.meta(self.id).status}"
+        )
+
+    def __await__(self) -> Generator[Any, None, T]:
+        return self._wait().__await__()
+
+    async def _wait(self) -> T:
+        if self.ignored:
+            return cast("T", None)
+        self._check_results_enabled()
+        if self.app._results.has_stale_end(self.id):
+            await self.app._results.refresh_end_async(self.id)
+        replies = self.app._results.cache
+        future = replies.when_ready(self.id)
+        stop_watching = None
+        try:
+            if not future.done() and not self.app._results.is_pushed(self.id):
+                if (own_meta := finishing_task_meta(self.id)) is not None:
+                    return self._value_or_raise(own_meta, propagate=True)
+                stop_watching = self.app._results.watch(self.id)
+            meta = await await_future(future)
+        finally:
+            replies.cancel_wait(self.id, future)
+            if stop_watching is not None:
+                stop_watching()
+        return self._value_or_raise(meta, propagate=True)
+
+    def follow(self, timeout: float | None = None) -> Updates:
+        """Return the task's current state and each later one, for `for` or `async for`.
+
+        The last update has the value or the exception, which isn't raised.
+
+        Raises:
+            TimeoutError: in the loop, if it hasn't ended after `timeout` seconds.
+            ImproperlyConfigured: the task's results aren't stored.
+        """
+        self._check_results_enabled()
+        if self.ignored:
+            raise ImproperlyConfigured(
+                f"cannot follow task {self.id}, because it reports no end. Turn off ignore_result"
+            )
+        source = finishing_task_meta(self.id) or Subscription(self.app, self.id, is_task=True)
+        return Updates(source, self._to_update, timeout, f"task {self.id}")
+
+    def _to_update(self, meta: TaskMeta) -> Update:
+        return Update(meta.status, self._decode(meta))
+
+    def _check_results_enabled(self) -> None:
+        if not self.app._results.are_enabled:
+            raise ImproperlyConfigured(
+                "this app stores no results: create it with backend='rpc://', or set result_backend"
+            )
+
+    def _decode(self, meta: TaskMeta) -> object:
+        if meta.is_unreadable:
+            raise meta.result
+        if meta.status != states.SUCCESS:
+            return untag(decoded_result(meta))[0]
+        if self._task is not None:
+            return self._task._convert_result(meta.result)
+        return meta.result if self._keeps_tags else untag(meta.result)[0]
+
+    def _value_or_raise(self, meta: TaskMeta, *, propagate: bool) -> T:
+        if propagate and self.parent is not None:
+            with self._one_refresh():
+                self.parent.maybe_throw()
+        value = self._decode(meta)
+        if propagate and meta.status in states.PROPAGATE_STATES:
+            assert isinstance(value, BaseException)
+            if meta.traceback:
+                value.add_note(f"\nin the worker:\n{meta.traceback}")
+            raise value
+        return cast("T", value)
+
+    def maybe_throw(
+        self,
+        propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
+        callback: Callable[[str, Any], None] | None = None,
+    ) -> Any:
+        """Raise the task's exception if it has failed. Otherwise, return its current result."""
+        meta = self._meta
+        if propagate and meta.status in states.PROPAGATE_STATES:
+            self._value_or_raise(meta, propagate=True)
+        value = self._decode(meta)
+        if callback is not None:
+            callback(self.id, value)
+        return value
+
+    maybe_reraise = maybe_throw
+
+    def forget(self) -> None:
+        """Delete this result and its parents, from the broker and from the process's memory."""
+        self.app._results.forget(self.id)
+        if self.parent is not None:
+            self.parent.forget()
+
+    def _ids_to_revoke(self) -> Iterator[str | list[str]]:
+        yield self.id
+
+    def _own_ids(self) -> Iterator[str]:
+        yield self.id
+
+    def revoke_by_stamped_headers(
+        self,
+        headers: Mapping[str, Any],
+        connection: object = None,
+        terminate: bool = False,  # noqa: FBT001, FBT002 - as in Celery
+        signal: str | None = None,
+        wait: bool = False,  # noqa: FBT001, FBT002
+        timeout: float | None = None,
+    ) -> None:
+        """Revoke all tasks that have one of these stamps."""
+        options = control_options(connection, signal, timeout, wait=wait)
+        self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, **options)
+
+    def then(
+        self, callback: Callable[[AsyncResult[T]], object], *_: object, **unused: object
+    ) -> AsyncResult[T]:
+        """Call `callback` with this result when the task has finished, in a background thread."""
+        check_unused("AsyncResult.then", unused, "weak")
+
+        def call(done: Future[TaskMeta]) -> None:
+            if done.exception() is not None:
+                log.warning("the callback of task %s will not run: %s", self.id, done.exception())
+                return
+            # Run the callback in a new thread, so that it can't block the thread that receives
+            # results.
+            threading.Thread(target=callback, args=(self,), name="leveret.tasks callback").start()
+
+        ready = self.app._results.cache.when_ready(self.id)
+        ready.add_done_callback(call)
+        if (
+            not ready.done()
+            and self.app._results.are_enabled
+            and not self.app._results.is_pushed(self.id)
+        ):
+            stop_watching = self.app._results.watch(self.id, blocks=True)
+            ready.add_done_callback(lambda _: stop_watching())
+        return self
+
+    # Parent and child results
+
+    def as_tuple(self) -> tuple[Any, None]:
+        """Return the result and its parent as plain values that can be serialized."""
+        return ((self.id, self.parent.as_tuple() if self.parent is not None else None), None)
+
+    def as_list(self) -> list[str]:
+        """Return the IDs of this task and of the earlier tasks in its chain."""
+        return [self.id, *(self.parent.as_list() if self.parent is not None else ())]
+
+    def iterdeps(
+        self, *_: object, **unused: object
+    ) -> Iterator[tuple[AnyResult | None, AnyResult]]:
+        """Yield this result and its descendants, each with its parent.
+
+        Celery's option `intermediate` is accepted, but running tasks are always included.
+        """
+        check_unused("AsyncResult.iterdeps", unused, "intermediate")
+        stack: list[tuple[AnyResult | None, AnyResult]] = [(None, self)]
+        while stack:
+            parent, node = stack.pop(0)
+            yield parent, node
+            if isinstance(node, AsyncResult | GroupResult) and node.ready():
+                stack.extend((node, child) for child in node.children)
+
+
+class ResultSet(ResultBase, Generic[T]):
+    """A list-like collection of task results."""
+
+    def __init__(self, results: Iterable[AnyResult], app: Endpoint | None = None) -> None:
+        self.results = list(results)
+        self.app = _resolve_app(self, app)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return result_from_tuple, (self.as_tuple(),)
+
+    def __len__(self) -> int:
+        return len(self.results)
+
+    def __iter__(self) -> Iterator[AnyResult]:
+        return iter(self.results)
+
+    def __getitem__(self, index: int) -> AnyResult:
+        return self.results[index]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ResultSet) and self.results == other.results
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def add(self, result: AnyResult) -> None:
+        """Add a result, unless the set already has it."""
+        if result not in self.results:
+            self.results.append(result)
+
+    def remove(self, result: AnyResult | str | UUID) -> None:
+        """Remove a result.
+
+        Raises:
+            KeyError: the set doesn't have it.
+        """
+        try:
+            self.results.remove(result)  # type: ignore[arg-type]  # a result equals its id
+        except ValueError:
+            raise KeyError(result) from None
+
+    def discard(self, result: AnyResult | str | UUID) -> None:
+        """Remove a result, if the set has it."""
+        if result in self.results:
+            self.remove(result)
+
+    def update(self, results: Iterable[AnyResult]) -> None:
+        """Add the results that the set doesn't have yet."""
+        for result in results:
+            self.add(result)
+
+    def clear(self) -> None:
+        """Remove all results."""
+        self.results.clear()
+
+    def ready(self) -> bool:
+        """Return whether all tasks have finished."""
+        with self._one_refresh():
+            return all(result.ready() for result in self.results)
+
+    def waiting(self) -> bool:
+        """Return whether any task hasn't finished."""
+        return not self.ready()
+
+    def successful(self) -> bool:
+        """Return whether all tasks have succeeded."""
+        with self._one_refresh():
+            return all(result.successful() for result in self.results)
+
+    def failed(self) -> bool:
+        """Return whether any task has failed."""
+        with self._one_refresh():
+            return any(result.failed() for result in self.results)
+
+    def _failed_join_report(self) -> Iterator[AnyResult]:
+        """Yield the results of the failed tasks.
+
+        This method is private in Celery too, but result backends call it.
+        """
+        return (result for result in self.results if result.failed())
+
+    def completed_count(self) -> int:
+        """Return how many tasks have succeeded."""
+        with self._one_refresh():
+            return sum(result.successful() for result in self.results)
+
+    def get(
+        self,
+        timeout: float | None = None,
+        propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
+        interval: float | None = None,
+        *,
+        disable_sync_subtasks: bool = True,
+        callback: Callable[[str, Any], None] | None = None,
+        on_message: Callable[[dict[str, Any]], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        **unused: object,
+    ) -> list[T]:
+        """Wait for all tasks, and return their values in the order of the calls.
+
+        Raises:
+            TimeoutError: they didn't all finish within `timeout` seconds.
+            Exception: the exception of the first task that failed.
+        """
+        if unused:
+            check_unused("ResultSet.get", unused, "no_ack", "follow_parents")
+        check_join_allowed(is_forbidden=disable_sync_subtasks)
+        deadline = Deadline(timeout)
+        values = []
+
+        def raise_if_any_failed() -> None:
+            if on_interval is not None:
+                on_interval()
+            if not propagate:
+                return
+            # Fail fast, without waiting for slow tasks.
+            for later in self.results:
+                if self.app._results.cache.status(later.id) in states.PROPAGATE_STATES:
+                    later.maybe_throw()
+
+        with self._one_refresh():
+            for result in self.results:
+                values.append(  # noqa: PERF401 - too long for a comprehension
+                    result.get(
+                        deadline.remaining_s,
+                        propagate=propagate,
+                        interval=interval,
+                        on_interval=raise_if_any_failed,
+                        disable_sync_subtasks=disable_sync_subtasks,
+                        callback=callback,
+                        on_message=on_message,
+                    )
+                )
+        return cast("list[T]", values)
+
+    join = join_native = get
+
+    def __await__(self) -> Generator[Any, None, list[T]]:
+        return self._wait().__await__()
+
+    async def _wait(self) -> list[T]:
+        with self._one_refresh():
+            return cast("list[T]", [await result for result in self.results])
+
+    def iterate(self, timeout: float | None = None, *, propagate: bool = True) -> Iterator[T]:
+        """Yield the values in the order of the calls. Each gets the whole `timeout`."""
+        for result in self.results:
+            yield cast("T", result.get(timeout, propagate=propagate))
+
+    def iter_native(
+        self, timeout: float | None = None, *_: object, **unused: object
+    ) -> Iterator[tuple[str, Any]]:
+        """Yield (ID, stored state) for each task. For a nested group, yield its results."""
+        check_unused("ResultSet.iter_native", unused, "interval", "no_ack")
+        for result in self.results:
+            result.get(timeout, propagate=False)
+            if isinstance(result, GroupResult):
+                yield result.id, result.results
+            else:
+                yield result.id, result._meta.to_wire()
+
+    def maybe_throw(
+        self,
+        callback: Callable[[str, Any], None] | None = None,
+        propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
+    ) -> None:
+        """Raise the exception of the first task that failed, if any."""
+        with self._one_refresh():
+            if propagate and self.parent is not None:
+                self.parent.maybe_throw()  # the cause, if the members didn't run
+            for result in self.results:
+                result.maybe_throw(propagate=propagate, callback=callback)
+
+    maybe_reraise = maybe_throw
+
+    def forget(self) -> None:
+        """Delete all these results, from the broker and from the process's memory."""
+        for result in self.results:
+            result.forget()
+
+    def _ids_to_revoke(self) -> Iterator[str | list[str]]:
+        # Finding the descendants may take a request for each member, while the others would start.
+        members = dict.fromkeys(self._member_ids())
+        yield list(members)
+        ids = (node.id for result in self.results for _, node in result.iterdeps())
+        if descendants := [id_ for id_ in ids if id_ not in members]:
+            yield descendants
+
+    def _member_ids(self) -> Iterator[str]:
+        for result in self.results:
+            yield result.id
+            if isinstance(result, ResultSet):
+                yield from result._member_ids()
+
+    def _own_ids(self) -> Iterator[str]:
+        for result in self.results:
+            yield from result._ids_with_parents()
+
+
+class GroupResult(ResultSet[T]):
+    """The results of a group's tasks, identified by the group's ID."""
+
+    def __init__(
+        self,
+        id: str | UUID,  # noqa: A002 - Celery's name
+        results: Iterable[AnyResult] = (),
+        parent: AnyResult | None = None,
+        app: Endpoint | None = None,
+    ) -> None:
+        super().__init__(results, app=app)
+        self.id = id_text(id)
+        self.parent = parent
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: {self.id} [{', '.join(str(one) for one in self.results)}]>"
+
+    def __str__(self) -> str:
+        return self.id
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, GroupResult):
+            return (self.id, self.results, self.parent) == (other.id, other.results, other.parent)
+        return self.id == id_text(other) if isinstance(other, str | UUID) else NotImplemented
+
+    def __bool__(self) -> bool:
+        return True  # also if it is empty: `restore` returns None for an unknown group
+
+    def __hash__(self) -> int:  # type: ignore[override]  # a set has none
+        return hash(self.id)
+
+    @property
+    def children(self) -> list[AnyResult]:
+        """The results of the group's members."""
+        return self.results
+
+    def iterdeps(
+        self, *_: object, **unused: object
+    ) -> Iterator[tuple[AnyResult | None, AnyResult]]:
+        """Yield this result, then its members and their descendants."""
+        check_unused("GroupResult.iterdeps", unused, "intermediate")
+        yield None, self
+        for result in self.results:
+            for parent, node in result.iterdeps():
+                yield parent or self, node
+
+    def save(self, backend: Any = None) -> None:
+        """Store the list of members in the broker, so that any process can `restore` it."""
+        (backend or self.app.broker_backend).save_group(self.id, self)
+
+    @classmethod
+    def restore(
+        cls,
+        id: str | UUID,  # noqa: A002 - Celery's name
+        backend: Any = None,
+        app: Endpoint | None = None,
+    ) -> GroupResult[Any] | None:
+        """Return the group that was saved under this ID, or None."""
+        if hasattr(backend, "broker_backend"):  # an app
+            backend, app = None, backend
+        store = backend or _resolve_app(cls, app).broker_backend
+        restored: GroupResult[Any] | None = store.restore_group(id_text(id))
+        return restored
+
+    def delete(self, backend: Any = None) -> None:
+        """Delete the list of members that `save` stored in the broker."""
+        (backend or self.app.broker_backend).delete_group(self.id)
+
+    def as_tuple(self) -> tuple[Any, list[Any]]:
+        """Return the result, its parent and its members as plain values."""
+        parent = self.parent.as_tuple() if self.parent is not None else None
+        return (self.id, parent), [result.as_tuple() for result in self.results]
+
+    def as_list(self) -> list[str]:
+        """Return the IDs of this result and its parents."""
+        return [self.id, *(self.parent.as_list() if self.parent is not None else ())]
+
+
+class EagerResult(AsyncResult[T]):
+    """The result of a task that ran in the calling process."""
+
+    def __init__(
+        self,
+        id: str | UUID,  # noqa: A002 - Celery's name
+        ret_value: T | BaseException | None,
+        state: str,
+        traceback: str | None = None,
+        name: str | None = None,
+    ) -> None:
+        self.id = id_text(id)
+        extended = {} if name is None else {"name": name}
+        self._stored_meta = TaskMeta(self.id, state, ret_value, traceback, extended=extended)
+
+    @property
+    def app(self) -> App:  # type: ignore[override]  # the others have it from the start
+        """The current app."""
+        return cast("App", current_app())
+
+    @property
+    def _meta(self) -> TaskMeta:
+        return self._stored_meta
+
+    @property
+    def history(self) -> list[tuple[str, datetime]]:
+        return self._stored_meta.history
+
+    def get(  # type: ignore[override]  # there is nothing to wait for
+        self,
+        timeout: float | None = None,
+        propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
+        **unused: object,
+    ) -> T:
+        """Return the task's value, or raise its exception."""
+        if unused:
+            check_unused(
+                "EagerResult.get",
+                unused,
+                "interval",
+                "disable_sync_subtasks",
+                "on_interval",
+                "no_ack",
+                "follow_parents",
+            )
+        return cast("T", self.maybe_throw(propagate))
+
+    wait = get  # type: ignore[assignment]  # likewise
+
+    async def _wait(self) -> T:
+        return self.get()
+
+    def follow(self, timeout: float | None = None) -> Updates:
+        """Return only the task's result, because it has already run."""
+        last = Update(self.state, self._stored_meta.result)
+        return Updates(self._stored_meta, lambda _: last, timeout, f"task {self.id}")
+
+    def maybe_throw(
+        self,
+        propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
+        callback: Callable[[str, Any], None] | None = None,
+    ) -> Any:
+        """Raise the task's exception if it has failed. Otherwise, return its value."""
+        value = self._stored_meta.result
+        if propagate and self.parent is not None:
+            self.parent.maybe_throw()
+        if propagate and self.state in states.PROPAGATE_STATES:
+            raise value if isinstance(value, BaseException) else TaskRevokedError(str(value))
+        if callback is not None:
+            callback(self.id, value)
+        return value
+
+    def ready(self) -> bool:
+        """Return True, even if the task has raised `Ignore`."""
+        return True
+
+    def forget(self) -> None:
+        """Do nothing, because nothing is stored."""
+
+    def revoke(self, *_: object, **__: object) -> None:
+        """Do nothing, because the task has already run."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        meta = self._stored_meta
+        return type(self), (self.id, meta.result, meta.status, meta.traceback)
+
+
+AnyResult = AsyncResult[Any] | GroupResult[Any]
+
+
+def _resolve_app(result: object, app: Endpoint | None) -> App:
+    """Return `app` if given, otherwise the result class's own app or the current app."""
+    return app or getattr(result, "app", None) or current_app()  # type: ignore[return-value]
+
+
+def result_from_tuple(r: Any, app: Endpoint | None = None) -> AnyResult:
+    """Rebuild a result from the output of `as_tuple`."""
+    if isinstance(r, ResultBase):
+        return cast("AnyResult", r)
+    if isinstance(r[0], list | tuple):
+        (id_, parent), members = r
+    else:
+        id_ = r[0]
+        parent = None
+        members = None
+    parent_result = result_from_tuple(parent, app) if parent is not None else None
+    if members is not None:
+        member_results = [result_from_tuple(member, app) for member in members]
+        return GroupResult(id_, member_results, app=app, parent=parent_result)
+    return AsyncResult(id_, app=app, parent=parent_result)

@@ -1,0 +1,264 @@
+"""Reads and deletes stored results. Leveret's and Celery's processes share this code.
+
+A result's key is its task ID, and the broker finds it in the stream's index.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from leveret.amqp.fields import SHORTSTR_MAX, Table
+from leveret.client import Properties, TimedOut
+from leveret.client.core.message import BaseMessage
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report, ResultReader
+from leveret.task_protocol.results import (
+    FILTER_VALUE_HEADER,
+    STATE_HEADER,
+    result_headers,
+)
+from leveret.tasks import states
+from leveret.tasks.protocol.operations import AnyDeliveries, OperationChannel
+
+from .queue import DELETE_HEADER, RESULT_PREFETCH
+from .stored import has_expired
+
+KEY_ARGUMENT: Final = "x-stream-key"
+HEADERS_ARGUMENT: Final = "x-stream-headers"
+NEWEST_ARGUMENT: Final = "x-stream-newest"
+KEYS_PER_CONSUMER_MAX: Final = 1000
+"""The broker's limit."""
+POLLED_STATES_MAX: Final = 8
+"""If a task has more states, a poll skips to the newest."""
+CHECKED_KEYS_MAX: Final = 1000
+"""For how many long histories a connection remembers how far it has looked for an end."""
+READ_TIMEOUT_S: Final = 60.0
+"""How long a read waits for its next message."""
+LATE_RESULT_TIMEOUT_S: Final = 2.0
+"""How long a deletion waits for a result that the worker has sent directly, but not yet stored."""
+
+
+@dataclass
+class StoredMessages:
+    """The result of a read: the messages of each key, oldest first."""
+
+    by_key: dict[str, list[BaseMessage]] = field(default_factory=dict)
+    consumers: list[AnyDeliveries] = field(default_factory=list)
+    """The consumers that were left running. They receive the later messages of these keys."""
+    is_partial: bool = False
+    """Whether messages were skipped."""
+
+    def add(self, key: str, message: BaseMessage) -> None:
+        """Add a message, or drop the key's earlier messages if it has expired or is a tombstone."""
+        if DELETE_HEADER in message.headers or has_expired(message):
+            self.forget(key)
+        elif message.body:
+            self.by_key.setdefault(key, []).append(message)
+
+    def forget(self, key: str) -> None:
+        """Drop a key's messages."""
+        self.by_key.pop(key, None)
+
+    def states_of(self, key: str) -> list[BaseMessage]:
+        """Return the messages of a task that count. The last one is its state."""
+        return counted(self.by_key.get(key, ()))
+
+
+def counted(messages: Iterable[BaseMessage]) -> list[BaseMessage]:
+    """Return those of a task's messages that count. The last one is its state."""
+    reader: ResultReader[BaseMessage] = ResultReader()
+    for message in messages:
+        if message.body:
+            reader.add(message, Report.from_headers(message.headers))
+    return reader.records
+
+
+async def read_stored(
+    channel: OperationChannel,
+    keys: Sequence[str],
+    *,
+    newest: bool = False,
+    stream: str = RESULT_STREAM,
+    cancels: bool = True,
+    limit: int | None = None,
+) -> StoredMessages:
+    """Read the messages that the broker has confirmed for these keys.
+
+    newest: only the last message of each key is needed.
+    cancels: if False, the caller must cancel the result's `consumers`, or close the channel.
+    limit: give up after this many messages.
+
+    Raises:
+        NotFound: the stream doesn't exist.
+        TimedOut: the broker stopped sending.
+    """
+    stored = StoredMessages()
+    keys = list(filter(is_valid_key, keys))
+    for start in range(0, len(keys), KEYS_PER_CONSUMER_MAX):
+        chunk = list(keys[start : start + KEYS_PER_CONSUMER_MAX])
+        deliveries = await _look_up(channel, stored, stream, chunk, newest=newest, limit=limit)
+        if cancels:
+            await channel.cancel(deliveries)
+        else:
+            stored.consumers.append(deliveries)
+    return stored
+
+
+async def poll_stored(channel: OperationChannel, keys: Sequence[str]) -> StoredMessages:
+    """Read the states of tasks, or only the newest if there are many, and none is an end.
+
+    The caller must close the channel.
+    """
+    read = partial(read_stored, channel, keys, cancels=False)
+    stored = await read(limit=POLLED_STATES_MAX * min(len(keys), KEYS_PER_CONSUMER_MAX) + 1)
+    if stored.is_partial:
+        for deliveries in stored.consumers:
+            await channel.cancel(deliveries)
+        stored = await read(newest=True)
+        stored.is_partial = not await add_skipped_ends(channel, stored, {})
+    return stored
+
+
+async def add_skipped_ends(
+    channel: OperationChannel, stored: StoredMessages, checked: dict[str, int]
+) -> bool:
+    """Complete the histories in which a partial read has skipped an end. Return whether it has.
+
+    The node searches for the ends, so a long history without one isn't sent.
+
+    checked: for each key, the offset before which it has no end. This function maintains it.
+    """
+    firsts: dict[str, int] = {}
+    wanted_states = set(states.READY_STATES)
+    for key, messages in stored.by_key.items():
+        reports = [Report.from_headers(message.headers) for message in messages]
+        if any(report.call_number for report in reports):
+            wanted_states.add(states.PENDING)  # it may begin a later call
+        if any(report.may_hide_end for report in reports):
+            firsts[key] = messages[0].offset or 0
+    keys = list(firsts)
+    ended = set()
+    for index in range(0, len(keys), KEYS_PER_CONSUMER_MAX):
+        chunk = keys[index : index + KEYS_PER_CONSUMER_MAX]
+        starts = []
+        for key in chunk:
+            start = checked.get(key, 0)
+            # A higher offset is from a stream that has been deleted since.
+            starts.append(start if start <= firsts[key] else 0)
+        arguments: Table = {
+            KEY_ARGUMENT: [*chunk],
+            HEADERS_ARGUMENT: {STATE_HEADER: [*sorted(wanted_states)]},
+            "x-stream-offset": min(starts),
+        }
+        deliveries = await channel.consume(
+            RESULT_STREAM, prefetch=RESULT_PREFETCH, arguments=arguments
+        )
+        while not (message := await _receive(channel, deliveries)).is_end_marker:
+            key = message.properties.correlation_id or ""
+            if (message.offset or 0) < firsts.get(key, 0):
+                ended.add(key)
+        await channel.cancel(deliveries)
+    if len(checked) > CHECKED_KEYS_MAX:
+        checked.clear()
+    checked.update((key, firsts[key]) for key in keys[:CHECKED_KEYS_MAX] if key not in ended)
+    if ended:
+        complete = await read_stored(channel, sorted(ended))
+        for key in ended:
+            stored.forget(key)
+        stored.by_key |= complete.by_key
+    return bool(ended)
+
+
+def is_valid_key(key: str) -> bool:
+    """Return whether a message can have this key."""
+    try:
+        return 0 < len(key.encode(errors="surrogateescape")) <= SHORTSTR_MAX
+    except UnicodeEncodeError:
+        return False
+
+
+async def _look_up(
+    channel: OperationChannel,
+    stored: StoredMessages,
+    stream: str,
+    keys: list[str],
+    *,
+    newest: bool,
+    limit: int | None = None,
+) -> AnyDeliveries:
+    deliveries = await channel.consume(
+        stream,
+        prefetch=limit or RESULT_PREFETCH,
+        arguments={KEY_ARGUMENT: [*keys], NEWEST_ARGUMENT: newest},
+    )
+    count = 0
+    while not (message := await _receive(channel, deliveries)).is_end_marker:
+        count += 1
+        if count == limit:
+            stored.is_partial = True
+            break
+        stored.add(message.properties.correlation_id or "", message)
+    return deliveries
+
+
+async def _receive(channel: OperationChannel, deliveries: AnyDeliveries) -> BaseMessage:
+    message = await channel.receive(deliveries, READ_TIMEOUT_S)
+    if message is None:
+        await channel.cancel(deliveries)
+        raise TimedOut(f"the broker sent no results for {READ_TIMEOUT_S:g} s")
+    await channel.ack(message)
+    return message
+
+
+async def start_index(channel: OperationChannel, stream: str = RESULT_STREAM) -> None:
+    """Make the broker index a stream now, so that the first real lookup needn't wait for that."""
+    deliveries = await _look_up(channel, StoredMessages(), stream, [stream], newest=True)
+    await channel.cancel(deliveries)
+
+
+async def await_earlier_results(channel: OperationChannel) -> None:
+    """Wait until the results that have already reached the broker can be read."""
+    marker = Properties(headers={FILTER_VALUE_HEADER: new_id()})
+    await channel.publish(b"", RESULT_STREAM, properties=marker)
+
+
+async def read_after(channel: OperationChannel, delay_s: float, key: str) -> StoredMessages:
+    """Read a key's messages, including those that reach the broker within `delay_s`."""
+    await channel.sleep(delay_s)
+    await await_earlier_results(channel)
+    return await read_stored(channel, [key])
+
+
+async def delete_key(channel: OperationChannel, key: str, stream: str = RESULT_STREAM) -> None:
+    """Delete a key's messages. The process that called the task also drops its cached result."""
+    if is_valid_key(key):
+        headers = {**result_headers(key, None), DELETE_HEADER: True}
+        tombstone = Properties(correlation_id=key, delivery_mode=2, headers=headers)
+        await channel.publish(b"", stream, properties=tombstone)
+
+
+async def delete_result(channel: OperationChannel, task_id: str, *, may_be_late: bool) -> None:
+    """Delete all stored states of a task.
+
+    may_be_late: the worker may have sent the result directly, and not have stored it yet.
+    """
+    if may_be_late:
+        stored = await read_stored(channel, [task_id], cancels=False, newest=True)
+        is_stored = any(map(_is_final, stored.by_key.get(task_id, ())))
+        for deliveries in stored.consumers:
+            while not is_stored:
+                message = await channel.receive(deliveries, LATE_RESULT_TIMEOUT_S)
+                if message is None:
+                    break
+                await channel.ack(message)
+                is_stored = message.properties.correlation_id == task_id and _is_final(message)
+            await channel.cancel(deliveries)
+    await delete_key(channel, task_id)
+
+
+def _is_final(message: BaseMessage) -> bool:
+    return Report.from_headers(message.headers).is_final

@@ -1,0 +1,248 @@
+"""Following a task or a run with `for` and `async for`."""
+
+from __future__ import annotations
+
+import builtins
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
+from typing import TYPE_CHECKING, Any, Protocol, Self
+from weakref import finalize
+
+import trio
+
+from leveret.client.loops import current_loop
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks import states
+from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
+from leveret.tasks.support.async_bridge import await_future
+
+from .state_listeners import FollowedTask
+
+if TYPE_CHECKING:
+    from leveret.tasks.transport.endpoint import Endpoint
+
+
+@dataclass(frozen=True)
+class Update:
+    """A state of a task or a run, from `follow`."""
+
+    state: str
+    info: Any = None
+    """The progress or other `meta`, the return value, or the exception."""
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the task or run has ended."""
+        return self.state in states.READY_STATES
+
+    @property
+    def current(self) -> float | None:
+        """How much of the work is done, if this update reports progress."""
+        return self._progress("current")
+
+    @property
+    def total(self) -> float | None:
+        """How much work there is, if this update reports that."""
+        return self._progress("total")
+
+    def _progress(self, name: str) -> float | None:
+        return self.info.get(name) if isinstance(self.info, dict) and not self.is_final else None
+
+
+class StateSource(Protocol):
+    """Gives the current state and then each later one, or None if none has come in time."""
+
+    def next(self, timeout_s: float) -> TaskMeta | None:
+        """Wait in a thread."""
+
+    async def next_async(self, timeout_s: float) -> TaskMeta | None:
+        """Wait in trio or asyncio."""
+
+    def close(self) -> None:
+        """Stop reading. Any thread may call this."""
+
+
+class Subscription:
+    """A `StateSource` for the states that are stored under a key. It starts at its first use.
+
+    is_task: the key is a task's ID, so the cache has all its states if this process has called it.
+    """
+
+    def __init__(self, app: Endpoint, key: str, *, is_task: bool = False) -> None:
+        self._app = app
+        self._key = key
+        self._is_task = is_task
+        self._reading: tuple[FollowedTask, Callable[[], None]] | None = None
+
+    def next(self, timeout_s: float) -> TaskMeta | None:
+        if self._starts_with_stale_end:
+            self._app._results.refresh_end(self._key)
+        while True:
+            taken = self._take(blocks=True)
+            if isinstance(taken, TaskMeta):
+                return taken
+            if taken is None:
+                self._confirm(
+                    self._app._results.look_up(self._key, is_poll=True) if self._is_task else None
+                )
+                continue
+            try:
+                taken.result(min(timeout_s, threading.TIMEOUT_MAX))
+            except builtins.TimeoutError:
+                return None
+
+    async def next_async(self, timeout_s: float) -> TaskMeta | None:
+        loop = current_loop()
+        deadline_s = loop.now() + timeout_s
+        if self._starts_with_stale_end:
+            await self._app._results.refresh_end_async(self._key)
+        with loop.cancel_scope(deadline_s):
+            while True:
+                taken = self._take(blocks=False)
+                if isinstance(taken, TaskMeta):
+                    return taken
+                if taken is None:
+                    self._confirm(
+                        await self._app._results.poll_async(self._key) if self._is_task else None
+                    )
+                else:
+                    await await_future(taken)
+        return None
+
+    @property
+    def _starts_with_stale_end(self) -> bool:
+        return (
+            self._reading is None and self._is_task and self._app._results.has_stale_end(self._key)
+        )
+
+    def _confirm(self, polled: TaskMeta | None) -> None:
+        if (reading := self._reading) is not None:
+            reading[0].confirm(polled)
+
+    def _take(self, *, blocks: bool) -> TaskMeta | Future[None] | None:
+        if self._reading is None:
+            self._reading = self._app._results.follow(
+                self._key, is_task=self._is_task, blocks=blocks
+            )
+            self._reading[0].join(self)
+        return self._reading[0].take(self)
+
+    def close(self) -> None:
+        if self._reading is not None:
+            task, stop_reading = self._reading
+            self._reading = None
+            task.leave(self)
+            stop_reading()
+
+
+class Updates:
+    """The updates of a task or a run, for one `for` or `async for` loop.
+
+    The reading starts with the loop. It stops after the last update, or when nothing refers to this
+    object any more, so you can simply leave the loop. A cancelled `anext` loses no update.
+    """
+
+    def __init__(
+        self,
+        source: StateSource | TaskMeta,
+        to_update: Callable[[TaskMeta], Update],
+        timeout: float | None,
+        name: str,
+    ) -> None:
+        self._follower = _Follower(source, to_update, timeout, name)
+        finalize(self, self._follower.stop_soon).atexit = False
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Update:
+        try:
+            return self._follower.next()
+        finally:
+            del self  # A traceback must not keep the reading alive.
+
+    async def __anext__(self) -> Update:
+        try:
+            return await self._follower.next_async()
+        finally:
+            del self
+
+
+class _Follower:
+    """The state of an `Updates` object, which outlives it in order to stop the reading.
+
+    source: may be the result itself, if that is already known.
+    """
+
+    def __init__(
+        self,
+        source: StateSource | TaskMeta,
+        to_update: Callable[[TaskMeta], Update],
+        timeout: float | None,
+        name: str,
+    ) -> None:
+        self._source = source
+        self._to_update = to_update
+        self._timeout_s = inf if timeout is None else timeout
+        self._name = name
+        self._deadline: float | None = None
+        self._call_in_loop: Callable[[Callable[[], None]], object] | None = None
+        self._has_ended = False
+
+    def next(self) -> Update:
+        if self._has_ended:
+            raise StopIteration
+        if isinstance(self._source, TaskMeta):
+            return self._convert(self._source)
+        while True:
+            if meta := self._source.next(self._remaining_s(time.monotonic())):
+                return self._convert(meta)
+
+    async def next_async(self) -> Update:
+        if self._has_ended:
+            raise StopAsyncIteration
+        loop = current_loop()
+        self._call_in_loop = loop.call_soon_threadsafe
+        await loop.checkpoint_if_cancelled()
+        if isinstance(self._source, TaskMeta):
+            return self._convert(self._source)
+        while True:
+            if meta := await self._source.next_async(self._remaining_s(loop.now())):
+                return self._convert(meta)
+
+    def _remaining_s(self, now: float) -> float:
+        """Return the time until the deadline, or raise `TimeoutError`."""
+        if self._deadline is None:
+            self._deadline = now + self._timeout_s
+        elif now >= self._deadline:
+            self._stop()
+            raise TimeoutError(f"stopped following {self._name} after {self._timeout_s:g} s")
+        return max(self._deadline - now, 0)
+
+    def _convert(self, meta: TaskMeta) -> Update:
+        if meta.is_ready or meta is self._source:
+            self._stop()
+        return self._to_update(meta)
+
+    def _stop(self) -> None:
+        self._has_ended = True
+        if not isinstance(self._source, TaskMeta):
+            self._source.close()
+
+    def stop_soon(self) -> None:
+        """Stop from the garbage collector, which may interrupt code that holds our locks."""
+        if self._has_ended or self._deadline is None:
+            return
+        if self._call_in_loop is not None:
+            with suppress(RuntimeError):  # The loop has ended.
+                self._call_in_loop(self._stop)
+                return
+        trio.lowlevel.start_thread_soon(self._stop, lambda _: None)

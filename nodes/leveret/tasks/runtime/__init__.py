@@ -1,1 +1,0 @@
-"""The current app and task, and the worker's side of a task."""

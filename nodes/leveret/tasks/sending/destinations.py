@@ -1,0 +1,313 @@
+"""Where a message goes. Code that sends hands it to `destination_for(app)`, and asks no more.
+
+- `BROKER` takes a call's unique key, publishes its messages, and waits for the confirms.
+- `OtherBroker` publishes a call through a connection that the caller has given.
+- `Capture` adds calls to a batch that somebody else sends, such as a worker's follow-ups.
+- `OutboxRow` keeps all messages for an outbox.
+- `workflows.direct_sends.DirectSends` sends a call once, and gives a replay the same IDs.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from threading import Lock
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks.protocol.batch import OutgoingBatch
+from leveret.tasks.protocol.deadlines import Deadline
+from leveret.tasks.results.reader import StateDestination
+from leveret.tasks.support import tenants
+from leveret.tasks.support.current import current_call
+from leveret.tasks.transport.given_connections import other_urls, transport_to, without_connection
+
+from . import unique
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from leveret.tasks import App
+    from leveret.tasks.execution.runnable import RunnableTask
+    from leveret.tasks.protocol.batch import OutgoingMessage
+    from leveret.tasks.protocol.message import Request
+
+    from .plan import Plan
+    from .signature import Signature
+
+T = TypeVar("T")
+
+
+class Destination(StateDestination):
+    """The broker. Each subclass takes its place for some of these methods."""
+
+    starts_calls = True
+    """False if the calls are parts of one that was planned before."""
+
+    # Choosing a destination
+
+    def run(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        """Call a function whose messages go to this destination."""
+        token = current_destination.set(self)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            current_destination.reset(token)
+
+    def for_app(self, app: App) -> Destination:
+        """Return the destination that takes an app's messages while this one is current."""
+        return self
+
+    def for_connection(
+        self, app: App, call: Signature, options: Mapping[str, Any]
+    ) -> tuple[Destination, Mapping[str, Any]]:
+        """Return the destination of a call that names a connection, and the remaining options."""
+        urls = other_urls(app, options)
+        if not urls or unique.may_have_key(app, call):
+            return self, options
+        return OtherBroker(urls), without_connection(options)
+
+    # Before a message is built
+
+    def call_once(self, app: App, call: Signature, send: Callable[[], T], *arguments: object) -> T:
+        """Call `send`, which plans and sends a call, unless that has happened before.
+
+        arguments: those that `send` adds to the signature's own.
+        """
+        del arguments
+        return send()
+
+    def send_once(
+        self,
+        name: str,
+        arguments: object,
+        send: Callable[[], T],
+        dump: Callable[[T], object],
+        load: Callable[[Any], T],
+    ) -> T:
+        """Like `call_once`, for a message without a signature.
+
+        arguments: the data that must be the same each time.
+        dump: turns the value of `send` into JSON data.
+        load: rebuilds the value from that data, or from None if nothing may be sent.
+        """
+        return send()
+
+    async def run_async(self, send: Callable[[], Awaitable[T]], blocking: Callable[[], T]) -> T:
+        """Await `send`, or call its blocking twin where the code can't await the broker."""
+        return await send()
+
+    def start_deadline(self, timeout: float | None) -> Deadline:
+        """Return the deadline of a blocking request that starts now."""
+        return Deadline(timeout)
+
+    # While a call is planned
+
+    def tenant(self) -> str:
+        """Return the tenant for whom the calling code works."""
+        return tenants.for_call({})
+
+    def parent(self) -> Request | None:
+        """Return the request of the task whose child a call becomes."""
+        call = current_call.get()
+        if call is None:
+            return None
+        _, request = call
+        return None if request.called_directly else request
+
+    def reply_to(self, app: App, call: Signature) -> str | None:
+        """Return the address for the results of a call's tasks that have none."""
+        return app._results.reply_to()
+
+    def skips_override(self, task: RunnableTask[..., Any, Any]) -> bool:
+        """Return whether a task's own `apply_async` must not run yet."""
+        return False
+
+    def on_captured(self, call: Signature) -> None:
+        """Called with each call that an overridden method passes on."""
+
+    # Sending
+
+    def send(self, app: App, plan: Plan) -> Any:
+        """Take a planned call, and return its result object."""
+        if (key := plan.complete(app)) is not None:
+            return unique.send_unique(app, plan.batch, key, plan.result)
+        self.submit(app, plan.batch)
+        return plan.result
+
+    async def send_async(self, app: App, plan: Plan) -> Any:
+        """Like `send`, for trio and asyncio."""
+        if (key := plan.complete(app)) is not None:
+            return await unique.send_unique_async(app, plan.batch, key, plan.result)
+        await self.submit_async(app, plan.batch)
+        return plan.result
+
+    def submit(self, app: App, batch: OutgoingBatch) -> None:
+        """Take the messages that start tasks or runs."""
+        app._sender.publish(batch)
+
+    async def submit_async(self, app: App, batch: OutgoingBatch) -> None:
+        """Like `submit`, for trio and asyncio."""
+        await app._sender.publish_async(batch)
+
+    def publish(self, app: App, batch: OutgoingBatch) -> None:
+        """Take other messages, such as a run's signal or a change of the schedule."""
+        app._sender.publish(batch)
+
+    async def publish_async(self, app: App, batch: OutgoingBatch) -> None:
+        """Like `publish`, for trio and asyncio."""
+        await app._sender.publish_async(batch)
+
+
+BROKER: Final = Destination()
+current_destination: Final[ContextVar[Destination]] = ContextVar("destination", default=BROKER)
+
+
+def destination_for(app: App) -> Destination:
+    """Return where the current code's messages for an app go."""
+    return current_destination.get().for_app(app)
+
+
+class OtherBroker(Destination):
+    """Publishes calls to another broker, virtual host or user than the app's."""
+
+    def __init__(self, urls: list[str]) -> None:
+        self._urls = urls
+
+    def submit(self, app: App, batch: OutgoingBatch) -> None:
+        with transport_to(app, self._urls) as transport:
+            app._sender.publish(batch, transport)
+
+
+class Collector(Destination):
+    """Adds an app's calls to a batch, during `run`.
+
+    A thread or an asyncio task that starts meanwhile keeps this destination in its context. Its
+    later calls go to the outer destination, because nobody would send them from the batch.
+    """
+
+    def __init__(self, app: App, batch: OutgoingBatch) -> None:
+        self.batch = batch
+        self._app = app
+        self._outer = destination_for(app)
+        self._for_other_apps = current_destination.get()
+        self._lock = Lock()
+        self._is_open = False
+
+    def run(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        self._is_open = True
+        try:
+            return super().run(function, *args, **kwargs)
+        finally:
+            with self._lock:
+                self._is_open = False
+
+    def for_app(self, app: App) -> Destination:
+        return self if app is self._app and self._is_open else self._for_other_apps.for_app(app)
+
+    def for_connection(
+        self, app: App, call: Signature, options: Mapping[str, Any]
+    ) -> tuple[Destination, Mapping[str, Any]]:
+        return self, options  # a batch has one broker, so the planner refuses another
+
+    def send(self, app: App, plan: Plan) -> Any:
+        self.on_planned(plan)
+        self.submit(app, plan.batch)
+        return plan.result
+
+    async def send_async(self, app: App, plan: Plan) -> Any:
+        self.on_planned(plan)
+        await self.submit_async(app, plan.batch)
+        return plan.result
+
+    def on_planned(self, plan: Plan) -> None:
+        """Called with each call before it is added. Its worker takes its unique key."""
+        plan.complete(self._app)
+
+    def submit(self, app: App, batch: OutgoingBatch) -> None:
+        if not self._add(batch):
+            self.for_app(app).submit(app, batch)
+
+    async def submit_async(self, app: App, batch: OutgoingBatch) -> None:
+        if not self._add(batch):
+            await self.for_app(app).submit_async(app, batch)
+
+    def _add(self, batch: OutgoingBatch) -> bool:
+        with self._lock:
+            if self._is_open:
+                self.batch.extend(batch)
+            return self._is_open
+
+
+class Capture(Collector):
+    """Collects the calls that a program's own `apply_async` or `send_task` makes.
+
+    The owner of the batch has chosen their parent, and takes their unique key. Everything else is
+    left to the outer destination.
+    """
+
+    starts_calls = False
+
+    def parent(self) -> None:
+        return None
+
+    def reply_to(self, app: App, call: Signature) -> str | None:
+        # A worker's child needs no connection for a follow-up, which has its address already.
+        return None if call.is_through and "reply_to" in call.options else app._results.reply_to()
+
+    def find_reply_to(self, connect: Callable[[], str]) -> str:
+        return self._outer.find_reply_to(connect)
+
+    def skips_override(self, task: RunnableTask[..., Any, Any]) -> bool:
+        return self._outer.skips_override(task)
+
+    def on_planned(self, plan: Plan) -> None:
+        self.on_captured(plan.call)
+
+    def on_captured(self, call: Signature) -> None:
+        self._outer.on_captured(call)
+
+    def publish(self, app: App, batch: OutgoingBatch) -> None:
+        self._outer.publish(app, batch)
+
+    async def publish_async(self, app: App, batch: OutgoingBatch) -> None:
+        await self._outer.publish_async(app, batch)
+
+    def store_state(self, state: OutgoingMessage, store: Callable[[], None]) -> None:
+        self._outer.store_state(state, store)
+
+
+class OutboxRow(Collector):
+    """Keeps all that an app's hooks send while a call is planned for an outbox.
+
+    is_draft: skip each `apply_async` that must wait for the commit.
+    """
+
+    def __init__(self, app: App, *, is_draft: bool = False) -> None:
+        super().__init__(app, OutgoingBatch())
+        self.skipped: set[bool | None] = set()
+        """The results of `applies_after_commit` for the skipped tasks."""
+        self.passed_headers: set[str] = set()
+        """The names of the headers that overridden methods have passed on."""
+        self._is_draft = is_draft
+
+    def find_reply_to(self, connect: Callable[[], str]) -> str:
+        return RESULT_STREAM  # the outbox's sender corrects this guess
+
+    def skips_override(self, task: RunnableTask[..., Any, Any]) -> bool:
+        if not self._is_draft or (waits := task.applies_after_commit()) is False:
+            return False
+        self.skipped.add(waits)
+        return True
+
+    def on_captured(self, call: Signature) -> None:
+        self.passed_headers.update(call.options.get("headers") or ())
+
+    def publish(self, app: App, batch: OutgoingBatch) -> None:
+        self.submit(app, batch)
+
+    async def publish_async(self, app: App, batch: OutgoingBatch) -> None:
+        await self.submit_async(app, batch)
+
+    def store_state(self, state: OutgoingMessage, store: Callable[[], None]) -> None:
+        if not self._add(OutgoingBatch([state])):
+            store()

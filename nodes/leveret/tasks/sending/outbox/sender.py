@@ -1,0 +1,296 @@
+"""Sends the rows of an outbox's table, each from one process at a time."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks import states
+from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
+from leveret.tasks.protocol.batch import (
+    CHUNK_MESSAGES_MAX,
+    OutgoingBatch,
+    OutgoingMessage,
+    ReservedNumbers,
+    is_call,
+    refresh_delays,
+)
+from leveret.tasks.protocol.stored_errors import exception_to_dict
+from leveret.tasks.sending.message_groups import GROUP_HEADER
+from leveret.tasks.sending.own_ids import numbers_in
+from leveret.tasks.sending.unique import send_unique
+from leveret.tasks.support.public_data import printable
+from leveret.tasks.transport.publish_planner import UnsendableCall
+from leveret.tasks.transport.revocations import release
+
+from . import log
+from .rows import (
+    CONTEXTS_MAX,
+    ID_KEY,
+    MESSAGES_KEY,
+    RESERVED_KEY,
+    Draft,
+    announce,
+    finish_call,
+    own_drafts,
+)
+from .stored import own_numbers
+from .stored_messages import decode_batch, encode_batch, with_reply_to
+from .table import Columns, OutboxTable, Row
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
+
+with suppress(ImportError):  # some Pythons lack SQLite
+    from . import sqlite
+
+
+RESERVATION_S: Final = 10.0
+"""How long a sender waits for a caller to finish its draft, before it assumes a crash."""
+RESERVATION_POLL_S: Final = 0.05
+SEARCHES_MAX: Final = 4  # each may open a connection
+ERROR_LENGTH_MAX: Final = 10_000
+_Stored: TypeAlias = dict[str, Any]
+
+
+class _Attempt(NamedTuple):
+    """The outcome of sending a row."""
+
+    row: Row
+    error_columns: Columns | None
+    messages: list[OutgoingMessage]
+
+
+class OutboxSender:
+    """Sends the calls of one app from the database that has the name `database`."""
+
+    def __init__(self, app: App, database: str) -> None:
+        self._app = app
+        self.database = database
+        self.is_used = False
+        """Whether this process has stored a call in the database, or has found one there."""
+        self.search_slots = threading.Semaphore(SEARCHES_MAX)
+        self._sqlite_lock = threading.Lock()
+        self._awaited: tuple[Row, float] | None = None
+        self.urgent_ids: set[int] = set()
+        """The rows that somebody waits for. They are sent first."""
+        self._crashed_callers: set[str] = set()
+        self._adopted: deque[Draft] = deque(maxlen=CONTEXTS_MAX)
+        self._undeleted: _Attempt | None = None
+
+    @cached_property
+    def _deferred(self) -> sqlite.DeferredChanges:
+        return sqlite.DeferredChanges()
+
+    def send_one(self, table: OutboxTable) -> bool:
+        """Send the oldest pending call, or wait a moment for it. Return False if there is none.
+
+        Raises:
+            OperationalError: the broker didn't confirm the call.
+        """
+        while True:
+            urgent_id = None
+            if self._undeleted is None:
+                with suppress(KeyError):
+                    urgent_id = self.urgent_ids.pop()
+            with self._oldest(table, urgent_id) as row:
+                if urgent_id is not None and not (row and row.id == urgent_id and _may_pass(row)):
+                    continue
+                if row is None:
+                    self._crashed_callers.clear()
+                    return False
+                self.is_used = True
+                stored = _parse(row)
+                if MESSAGES_KEY in stored:
+                    sent = self._send_row(table, row, stored)
+                    break
+                if table.sqlite_file and not self._may_have_finisher(stored):
+                    self._replace(table, row, partial(self._finished_columns, table, row))
+                    continue
+            if self._is_reserved(row, stored):
+                time.sleep(RESERVATION_POLL_S)
+                return True
+            gate = sqlite.closed_gate(table.sqlite_file) if table.sqlite_file else nullcontext()
+            with gate:
+                table.replace(row, partial(self._finished_columns, table, row))
+        if ID_KEY in stored:
+            announce(self._app, stored[ID_KEY], sent)
+        return True
+
+    def finish_own(self, table: OutboxTable, row: Row) -> None:
+        """Finish a draft right after its commit. If that fails, a sender will do it."""
+        try:
+            table.replace(row, partial(self._finished_columns, table, row))
+        except Exception as error:  # noqa: BLE001 - the program's commit has succeeded
+            log.warning(
+                "could not prepare a task in the outbox; trying again later. Database: %s. "
+                "Reason: %s",
+                self.database,
+                error,
+            )
+
+    def adopt(self, drafts: Iterable[Draft]) -> None:
+        """Keep drafts whose caller won't see the commit, to finish them when their rows appear."""
+        self._adopted.extend(drafts)
+
+    def _finished_columns(self, table: OutboxTable, row: Row) -> Columns | None:
+        # The messages are committed before they are sent, because a second `apply_async` would
+        # find the lock of the first, and drop the call.
+        return self._or_error(
+            row, lambda: {"call": finish_call(self._app, row.text, table.require_fit)}
+        )
+
+    def _may_have_finisher(self, stored: _Stored) -> bool:
+        """Return whether the row's caller may finish it, who wouldn't see a deferred change."""
+        return RESERVED_KEY in stored and own_drafts.get(stored[ID_KEY]) not in self._adopted
+
+    def _is_reserved(self, row: Row, stored: _Stored) -> bool:
+        if not self._may_have_finisher(stored) or stored[RESERVED_KEY] in self._crashed_callers:
+            return False
+        if (draft := own_drafts.get(stored[ID_KEY])) and draft.caller.is_current_thread:
+            return False
+        if self._awaited is None or self._awaited[0] != row:
+            self._awaited = row, time.monotonic() + RESERVATION_S
+        _, reserved_until_s = self._awaited
+        if time.monotonic() < reserved_until_s:
+            return True
+        log.warning(
+            "a process stopped right after its commit, so the outbox runs the apply_async of %s "
+            "without the caller's context. If that method needs it, set apply_after_commit=False. "
+            "Database: %s",
+            stored.get("task", "a task"),
+            self.database,
+        )
+        self._crashed_callers.add(stored[RESERVED_KEY])
+        return False
+
+    @contextmanager
+    def _oldest(self, table: OutboxTable, first_id: int | None) -> Generator[Row | None]:
+        after = None if first_id is None else first_id - 1
+        lock = nullcontext() if table.sqlite_file is None else self._sqlite_lock
+        oldest = partial(self._deferred.oldest, table) if table.sqlite_file else table.oldest
+        with lock:
+            with oldest(after) as row:
+                yield row
+            self._undeleted = None
+
+    def _replace(self, table: OutboxTable, row: Row, change: Callable[[], Columns | None]) -> None:
+        target = self._deferred if table.sqlite_file else table
+        target.replace(row, change)
+
+    def _send_row(self, table: OutboxTable, row: Row, stored: _Stored) -> list[OutgoingMessage]:
+        attempt = self._undeleted  # if the deletion has failed, only that is repeated
+        if attempt is not None and attempt.row != row:
+            attempt = None
+
+        def send_once() -> Columns | None:
+            nonlocal attempt
+            if attempt is None:
+                attempt = self._send(row, stored)
+                self._undeleted = attempt
+            return attempt.error_columns
+
+        if table.sqlite_file is not None:  # SQLite's only lock must not wait for the broker
+            send_once()
+        self._replace(table, row, send_once)
+        return attempt.messages if attempt else []
+
+    def _send(self, row: Row, stored: _Stored) -> _Attempt:
+        sent: list[OutgoingMessage] = []
+        error_columns = self._or_error(row, lambda: sent.extend(_send_messages(self._app, stored)))
+        return _Attempt(row, error_columns, sent)
+
+    def _or_error(self, row: Row, step: Callable[[], Columns | None]) -> Columns | None:
+        """Return what `step` returns, or else the columns of a row that can never be sent."""
+        try:
+            return step()
+        except Exception as error:
+            text = row.text
+            if isinstance(error, UnsendableCall):
+                text = _with_new_numbers(_parse(row)) or text
+            elif isinstance(error, OperationalError | RuntimeError):
+                raise  # Python may refuse new threads while it exits
+            log.exception(
+                "could not send a task from the outbox; the task stays in the outbox, and the "
+                "error is stored with it. Database: %s",
+                self.database,
+            )
+            return {"call": text, "error": repr(printable(error))[:ERROR_LENGTH_MAX]}
+
+
+def _parse(row: Row) -> _Stored:
+    try:
+        return dict(json.loads(row.text))
+    except (TypeError, ValueError):  # `finish_call` fails too, and that error is stored
+        return {}
+
+
+def _with_new_numbers(stored: _Stored) -> str | None:
+    """Return a row that is no duplicate, even if it is sent after later rows of its publisher."""
+    if MESSAGES_KEY not in stored:
+        return None
+    batch, key = decode_batch(stored[MESSAGES_KEY])
+    batch.numbers = ReservedNumbers(f"outbox/{new_id()}", first=1, stop=1 + CHUNK_MESSAGES_MAX)
+    return json.dumps(stored | {MESSAGES_KEY: encode_batch(batch, key)})
+
+
+def _may_pass(row: Row) -> bool:
+    """Return whether a row can be sent before older ones: it is finished, and has no group."""
+    with suppress(Exception):  # an unreadable row gets its error in its turn
+        messages = decode_batch(_parse(row)[MESSAGES_KEY])[0].messages
+        return not any(GROUP_HEADER in (outgoing.properties.headers or {}) for outgoing in messages)
+    return False
+
+
+@contextmanager
+def _failing_if_unsendable(app: App, batch: OutgoingBatch) -> Generator[None]:
+    """Store a permanent error as the call's result, because its caller has already returned."""
+    try:
+        yield
+    except UnsendableCall as error:
+        outgoing = batch.unsendable
+        if app.has_results and outgoing and is_call(outgoing) and outgoing.properties.reply_to:
+            id_ = str((outgoing.properties.headers or {})["id"])
+            failure = exception_to_dict(OperationalError(str(error)))
+            with suppress(OperationalError):  # the row must get its error in any case
+                app._results.store(id_, failure, states.FAILURE)
+        raise
+
+
+def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
+    batch, key = decode_batch(stored[MESSAGES_KEY])
+    batch.is_announced = True
+    batch.is_committed = True
+    batch.own_ids = numbers_in(batch)
+    if any(one.properties.reply_to == RESULT_STREAM for one in batch.messages):
+        reply_to = app._results.reply_to()
+        if reply_to and reply_to != RESULT_STREAM:
+            batch.messages = [with_reply_to(one, reply_to) for one in batch.messages]
+    refresh_delays(batch.messages)
+    messages = list(batch.messages)
+    if key is None:
+        if batch.numbers is None and ID_KEY in stored:
+            batch.numbers = own_numbers(stored[ID_KEY])
+        with _failing_if_unsendable(app, batch):
+            app._sender.publish(batch)
+        return messages
+    result = app.AsyncResult(key.task_id)
+    try:
+        with _failing_if_unsendable(app, batch):
+            send_unique(app, batch, replace(key, raise_on_duplicate=True), result)
+    except DuplicateTaskError as error:
+        if app.has_results:  # the caller already holds a result for this ID
+            app._results.store(key.task_id, exception_to_dict(error), states.REVOKED)
+        return []
+    with suppress(OperationalError):  # The call may have been revoked while it was in the outbox.
+        app._transports.for_thread().run_operation(lambda channel: release(channel, [key.task_id]))
+    return messages

@@ -1,0 +1,33 @@
+"""Reads rows that lack what today's rows have.
+
+- A row may be only a signature in JSON. `finish_call` builds its messages, as for a draft.
+- A row without an ID has had its `after_task_publish` already.
+- A row without a virtual host names no broker: see `own_rows`.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from leveret.tasks.protocol.batch import CHUNK_MESSAGES_MAX, ReservedNumbers
+from leveret.tasks.protocol.times import TIME_OPTIONS
+
+
+def own_numbers(row_id: str) -> ReservedNumbers:
+    """Return the numbers of a row that has reserved none. It is a publisher of its own."""
+    return ReservedNumbers(f"outbox/{row_id}/0", first=1, stop=1 + CHUNK_MESSAGES_MAX)
+
+
+def add_time_zones(value: Any) -> None:
+    """Mark the times in a stored signature's options as UTC, which is what they have meant."""
+    if isinstance(value, dict):
+        options = value.get("options") if "task" in value else None
+        for name in TIME_OPTIONS if isinstance(options, dict) else ():
+            when = value["options"].get(name)
+            if isinstance(when, datetime) and when.tzinfo is None:
+                value["options"][name] = when.replace(tzinfo=UTC)
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        for part in value:
+            add_time_zones(part)

@@ -1,0 +1,281 @@
+"""Calls whose IDs the program has chosen, and which an earlier call may have had.
+
+Such a call gets a number, which its states repeat, so readers prefer the latest call. Before it is
+sent, the caller looks the ID up. If that is in use, it stores a numbered PENDING state first, so
+nobody reads the earlier call's result any more. Calls with new IDs need none of this.
+
+Spec: docs/reference/tasks.md, "Your own IDs".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+from leveret.extensions.revocations import LookedUp, LookUp
+from leveret.task_protocol import clock, states
+from leveret.task_protocol.ids import is_generated_id, is_own_id
+from leveret.task_protocol.lifetimes import keep_header
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report, ResultReader
+from leveret.task_protocol.results import (
+    CALL_NUMBER_HEADER,
+    TASK_NAME_HEADER,
+    TIMESTAMP_HEADER,
+    TaskMeta,
+)
+from leveret.task_protocol.revocations import REUSE_AFTER_S
+from leveret.tasks.config import dialects
+from leveret.tasks.protocol.batch import OutgoingBatch
+from leveret.tasks.protocol.message import CALLED_AT_HEADER
+from leveret.tasks.results.cache import state_message
+from leveret.tasks.results.direct_reply import result_store_wait_s, was_called_recently
+from leveret.tasks.results.store import await_earlier_results
+from leveret.tasks.support.async_bridge import await_future
+from leveret.tasks.transport.revocations import split_keys
+
+from .canvas import chain, chord, group, leaf_tasks
+from .signature import as_list, signature
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
+    from leveret.tasks.protocol.operations import OperationChannel
+    from leveret.tasks.results.store import StoredMessages
+
+    from .signature import Signature
+
+_last_number = 0
+
+
+def number_calls(app: App, call: Signature) -> dict[str, int]:
+    """Number the tasks of a frozen signature whose IDs may be in use. Return them by ID.
+
+    A generated ID whose call is known to have succeeded gets the number 0, and is refused, because
+    readers cache such a result for good. Celery mode runs it again, as Celery does.
+    """
+    numbers: dict[str, int] = {}
+    number = 0
+    for task in _tasks_with_callbacks(app, call):
+        options = task.options
+        id_ = options.get("task_id")
+        if not isinstance(id_, str) or options.get("ignore_result") or task.task in app.workflows:
+            continue
+        is_generated_here = is_own_id(id_)
+        if is_generated_here and not _may_have_ended(app, id_):
+            continue
+        has_succeeded = is_generated_here and app._results.cache.status(id_) == states.SUCCESS
+        if has_succeeded and not dialects.current.reuses_generated_ids:
+            numbers[id_] = 0
+        else:
+            numbers[id_] = number = number or _next_number()
+            options[CALL_NUMBER_HEADER] = number
+    return numbers
+
+
+def _may_have_ended(app: App, id_: str) -> bool:
+    is_known = app._results.is_pushed(id_) or was_called_recently(id_)
+    return app._results.cache.has_final_state(id_) or not is_known
+
+
+def note_call_time(app: App, call: Signature, called_s: int | None = None) -> None:
+    """Tell the tasks of a frozen signature when it was sent, if a revocation depends on that.
+
+    A worker builds the messages of later steps, perhaps days after a stamp or an ID was revoked.
+    """
+    for task in _tasks_with_callbacks(app, call):
+        if task.options.get("stamped_headers") or (task.id and not is_generated_id(str(task.id))):
+            task.options.setdefault(CALLED_AT_HEADER, called_s or int(clock.now().timestamp()))
+
+
+def _next_number() -> int:
+    global _last_number  # noqa: PLW0603 - the numbers rise even if the clock doesn't
+    # The number before each one stays free, for `Uncommitted.hide_earlier_results`.
+    _last_number = number = max(_last_number + 2, int(clock.now().timestamp() * 1_000_000))
+    return number
+
+
+def _tasks_with_callbacks(app: App, call: Signature) -> Iterator[Signature]:
+    """Yield the plain tasks of a signature, and private copies of callbacks with IDs or stamps."""
+    for name in "link", "link_error":
+        links = [signature(one, app=app) for one in as_list(call.options.get(name))]
+        tasks = (task for link in links for task in leaf_tasks(link))
+        if any(task.id or task.options.get("stamped_headers") for task in tasks):
+            call.options[name] = links = deepcopy(links)
+            for link in links:
+                yield from _tasks_with_callbacks(app, link)
+    if isinstance(call, chain | group | chord):
+        for member in (*call.tasks, call.body) if isinstance(call, chord) else call.tasks:
+            yield from _tasks_with_callbacks(app, member)
+    else:
+        yield call
+
+
+def numbers_in(batch: OutgoingBatch) -> dict[str, int]:
+    """Return the numbers in the headers of a batch's calls, by ID."""
+    all_headers = (outgoing.properties.headers or {} for outgoing in batch.messages)
+    return {
+        str(headers.get("id")): number
+        for headers in all_headers
+        if isinstance(number := headers.get(CALL_NUMBER_HEADER), int) and "task" in headers
+    }
+
+
+@dataclass(frozen=True)
+class _Earlier:
+    """The stored state of an ID.
+
+    is_call: False if it is only the cancel of a call that nobody had seen.
+    """
+
+    report: Report
+    is_call: bool
+    reported_s: float
+
+
+class CallStart:
+    """Makes the calls of one batch the latest with their IDs.
+
+    is_committed: an outbox sends them, perhaps again, and their caller can't be refused any more.
+    """
+
+    def __init__(self, app: App, numbers: Mapping[str, int], *, is_committed: bool = False) -> None:
+        self._app = app
+        self._numbers = numbers
+        self._is_committed = is_committed
+        self._earlier: dict[str, _Earlier] = {}
+
+    def announce(self) -> None:
+        """Hide the results of the earlier calls from all readers.
+
+        Raises:
+            ValueError: an ID can't be used again.
+            OperationalError: the broker is unreachable.
+        """
+        if self._app._results.reply_to() == RESULT_STREAM:
+            transport = self._app._transports.for_thread()
+            if self._late_result_wait_s():
+                transport.run_operation(self._await_late_results)
+            transport.start_poll(list(self._numbers), self._find_earlier).result()
+            if self._earlier:
+                transport.send(transport.run_operation(self._build_states))
+
+    async def announce_async(self) -> None:
+        """Like `announce`, for trio and asyncio."""
+        if self._app._results.reply_to() == RESULT_STREAM:
+            transport = self._app._transports.for_loop()
+            if self._late_result_wait_s():
+                await transport.run_operation_async(self._await_late_results)
+            await await_future(transport.start_poll(list(self._numbers), self._find_earlier))
+            if self._earlier:
+                await transport.send_async(await transport.run_operation_async(self._build_states))
+
+    @contextmanager
+    def sending(self) -> Generator[None]:
+        """Make this process wait for the new calls' results, unless the block fails."""
+        cache = self._app._results.cache
+        numbered = {id_: number for id_, number in self._numbers.items() if number}
+        for id_ in self._numbers.keys() - numbered.keys():
+            if cache.has_final_state(id_) and cache.status(id_) != states.REVOKED:
+                raise _has_ended(id_)  # the broker may not have it yet, or stores no results
+        for id_, number in numbered.items():
+            cache.begin_call(id_, number)
+        try:
+            yield
+        except BaseException:
+            for id_ in numbered:
+                cache.forget(id_)
+            raise
+
+    def _late_result_wait_s(self) -> float:
+        """Return how long the stream may lack an end that this process got as a direct reply."""
+        has_ended = self._app._results.cache.has_final_state
+        ids = (id_ for id_, number in self._numbers.items() if number and is_own_id(id_))
+        return max((result_store_wait_s(id_) for id_ in ids if has_ended(id_)), default=0.0)
+
+    async def _await_late_results(self, channel: OperationChannel) -> None:
+        await channel.sleep(self._late_result_wait_s())
+        await await_earlier_results(channel)
+
+    def _find_earlier(self, stored: StoredMessages) -> None:
+        for id_, messages in stored.by_key.items():
+            reader = ResultReader[Mapping[str, object]]()
+            for message in messages:
+                reader.add(message.headers, Report.from_headers(message.headers))
+            assert reader.current is not None
+            is_call = reader.current.state != states.REVOKED or any(
+                TASK_NAME_HEADER in headers or CALL_NUMBER_HEADER in headers
+                for headers in reader.records
+            )
+            self._earlier[id_] = _Earlier(reader.current, is_call, _reported_s(reader.records[-1]))
+
+    async def _build_states(self, channel: OperationChannel) -> OutgoingBatch:
+        revoked = await _find_revoked(channel, self._earlier)
+        conf = self._app.conf
+        headers = keep_header(conf.result_expires)
+        batch = OutgoingBatch()
+        for id_, earlier in self._earlier.items():
+            number = self._numbers[id_]
+            if self._is_committed:
+                is_new = earlier.report.call_number or earlier.reported_s * 1_000_000 < number
+            else:
+                _refuse_unless_free(id_, number, earlier, is_revoked=id_ in revoked)
+                is_new = True
+            if is_new and number > earlier.report.call_number and id_ not in revoked:
+                meta = TaskMeta(id_, call_number=number)
+                batch.messages.append(
+                    state_message(
+                        meta, RESULT_STREAM, id_, conf.result_serializer, run_headers=headers
+                    )
+                )
+        return batch
+
+
+def _reported_s(headers: Mapping[str, object]) -> float:
+    try:
+        return datetime.fromisoformat(str(headers.get(TIMESTAMP_HEADER))).timestamp()
+    except ValueError:
+        return 0
+
+
+async def _find_revoked(channel: OperationChannel, ids: Iterable[str]) -> set[str]:
+    """Return the IDs whose new calls a worker would discard."""
+    now_s = clock.now().timestamp()
+    revoked = set()
+    for part in split_keys(channel, list(ids)):
+        reply = await channel.request(LookUp(part), LookedUp)
+        for id_, revoked_s in zip(part, reply.times, strict=True):
+            if revoked_s and (is_generated_id(id_) or now_s <= revoked_s + REUSE_AFTER_S):
+                revoked.add(id_)
+    return revoked
+
+
+def _refuse_unless_free(id_: str, number: int, earlier: _Earlier, *, is_revoked: bool) -> None:
+    report = earlier.report
+    if not earlier.is_call:
+        return
+    if is_revoked:
+        raise ValueError(
+            f"the task ID {id_} was revoked, so a new call with it would be discarded too. "
+            "Give the call another ID"
+        )
+    is_cached_for_good = report.is_permanent and is_generated_id(id_) and not report.call_number
+    is_refused = is_cached_for_good and not dialects.current.reuses_generated_ids
+    if is_refused or (report.is_final and not number):
+        raise _has_ended(id_)
+    # A call that was made since this one got its number is simply the later one.
+    if number and report.call_number > (number if report.is_final else _next_number()):
+        raise ValueError(
+            f"the task ID {id_} belongs to a call from the future, whose result would hide the "
+            "new one's. Correct the callers' clocks, or give the call another ID"
+        )
+
+
+def _has_ended(id_: str) -> ValueError:
+    return ValueError(
+        f"the task ID {id_} was generated for a call that has ended, and other processes may have "
+        "cached its result. Give the new call another ID, or call forget() on that result first"
+    )

@@ -1,0 +1,352 @@
+"""Unique tasks: only one task with a given key waits or runs at a time.
+
+The caller acquires the key (see `endpoint.unique_keys`) before it sends the message. The worker
+releases the key before it reports the result. The worker also verifies the key when the task
+starts, so that two such tasks never run together, even after a crash.
+
+A part of a chain or group can't be replaced by another call, and a caller by name may not know the
+option. Such a call is always sent, and its worker waits for the key.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from leveret.client import ClientError, ConnectionClosed, TimedOut
+from leveret.client.type_tags import fields_of
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
+from leveret.tasks.config import dialects
+from leveret.tasks.config.task_options import TaskOptions
+from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
+from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.support import tenants
+from leveret.tasks.support.current import current_call
+from leveret.tasks.transport.unique_keys import (
+    ANY_QUEUE,
+    KEY_HEADER,
+    KEY_IDLE_EXPIRY_MS,
+    KEY_TTL_HEADER,
+    KEY_TTL_MAX_S,
+    CallPlace,
+    KeyHolder,
+    acquire_key,
+    check_key_option,
+    key_queue_name,
+    key_value,
+    marker_batch,
+    release_key,
+)
+
+from .argument_forms import forms_in
+from .message_groups import GROUP_HEADER
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
+    from leveret.tasks.execution.runnable import RunnableTask
+    from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
+    from leveret.tasks.protocol.message import Request
+    from leveret.tasks.protocol.operations import (
+        OperationChannel,
+    )
+    from leveret.tasks.results.handles import AnyResult, AsyncResult
+
+    from .signature import Signature
+
+log = logging.getLogger("leveret.tasks.unique")
+
+_DAY_MS: Final = 86_400_000
+
+
+@dataclass(frozen=True)
+class UniqueKey:
+    """The lock that a unique call must acquire before it is sent.
+
+    name: the name of the key's queue.
+    raise_on_duplicate: whether to raise an error if another task holds the key.
+    """
+
+    name: str
+    task_id: str
+    ttl_ms: int
+    raise_on_duplicate: bool = False
+
+    def sent_marker_batch(self, call: OutgoingMessage) -> OutgoingBatch:
+        """Return a batch with the marker message that records that `call` has been sent."""
+        queue = ANY_QUEUE if call.exchange else call.routing_key
+        group = str((call.properties.headers or {}).get(GROUP_HEADER, ""))
+        return marker_batch(self.name, self.task_id, self.ttl_ms, CallPlace(queue, group))
+
+
+def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult) -> AnyResult:
+    """Send a task if its unique key is free, and return its result.
+
+    If another task holds the key, return that task's result instead.
+
+    Raises:
+        OperationalError: the broker didn't confirm the call.
+        DuplicateTaskError: the key is held, and `raise_on_duplicate` is set.
+    """
+    marker = key.sent_marker_batch(batch.messages[-1])
+    with _Claim(app, key, marker) as claim:
+        holder = app._transports.for_thread().run_operation(claim.acquire)
+        if holder is not None and holder.has_result:
+            return handle_duplicate(app, result, key, holder.id)
+        try:
+            app._sender.publish(batch)
+        except OperationalError as error:
+            if _is_refusal(error):
+                app._transports.for_thread().run_operation(claim.release)
+            raise
+        claim.is_sent = True
+        if holder is None:
+            with suppress(OperationalError):  # the task is sent, and its worker verifies the key
+                app._sender.publish(marker)
+    return result
+
+
+async def send_unique_async(
+    app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
+) -> AnyResult:
+    """Send a task if its unique key is free. This is the async version of `send_unique`."""
+    marker = key.sent_marker_batch(batch.messages[-1])
+    with _Claim(app, key, marker) as claim:
+        holder = await app._transports.for_loop().run_operation_async(
+            claim.acquire, must_finish=True
+        )
+        if holder is not None and holder.has_result:
+            return handle_duplicate(app, result, key, holder.id)
+        try:
+            await app._sender.publish_async(batch)
+        except OperationalError as error:
+            if _is_refusal(error):
+                await app._transports.for_loop().run_operation_async(
+                    claim.release, must_finish=True
+                )
+            raise
+        claim.is_sent = True
+        if holder is None:
+            with suppress(OperationalError):
+                await app._sender.publish_async(marker)
+    return result
+
+
+class _Claim:
+    """One call's hold on its key. If the call is cancelled, the key is freed in the background."""
+
+    def __init__(self, app: App, key: UniqueKey, marker: OutgoingBatch) -> None:
+        self._app = app
+        self._key = key
+        (self._marker,) = marker.messages
+        self._is_held: Future[bool] = Future()
+        """Cancelled if the caller leaves while the key is still being acquired."""
+        self.is_sent = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, _: object) -> None:
+        if error is None:
+            return
+        if self._is_held.cancel():
+            return  # `acquire` hasn't finished, and will release the key itself
+        if not self._is_held.result():
+            return
+        if isinstance(error, OperationalError):
+            return  # the broker is away, or the key is released already
+        operation = self._mark_as_sent if self.is_sent else self.release
+        self._app._transports.for_loop().start_operation(operation, must_finish=True)
+
+    async def acquire(self, channel: OperationChannel) -> KeyHolder | None:
+        holder = await acquire_key(channel, self._key.name, self._key.task_id)
+        try:
+            self._is_held.set_result(holder is None)
+        except InvalidStateError:
+            if holder is None:
+                await self.release(channel)
+        return holder
+
+    async def release(self, channel: OperationChannel) -> None:
+        # The task may have been sent after all. Its worker marks the key when the task starts.
+        await release_key(channel, self._key.name, self._key.task_id, unless_marked=True)
+
+    async def _mark_as_sent(self, channel: OperationChannel) -> None:
+        marker = self._marker
+        await channel.publish(marker.body, marker.routing_key, properties=marker.properties)
+
+
+def _is_refusal(error: OperationalError) -> bool:
+    """Return whether the broker definitely refused the call, so that its key can be released.
+
+    After any other error the task may have been sent, so the key is left to the next caller.
+    """
+    cause = error.__cause__
+    return isinstance(cause, ClientError) and not isinstance(cause, ConnectionClosed | TimedOut)
+
+
+def handle_duplicate(
+    app: App, duplicate: AnyResult, key: UniqueKey, holder: str
+) -> AsyncResult[Any]:
+    """Return the result of the task that holds the key, in place of the duplicate's.
+
+    Raises:
+        DuplicateTaskError: `raise_on_duplicate` is set.
+    """
+    log.info(
+        "skipped a duplicate task, because the earlier task %s has the same unique key (%s)",
+        holder,
+        key.name,
+    )
+    call = current_call.get()
+    if call is not None and duplicate.as_tuple() in call[1].children:
+        call[1].children.remove(duplicate.as_tuple())
+    if key.raise_on_duplicate:
+        raise DuplicateTaskError(holder)
+    holder_result: AsyncResult[Any] = app.AsyncResult(holder)
+    holder_result._task = getattr(duplicate, "_task", None)
+    if call is not None:
+        call[1].children.append(holder_result.as_tuple())
+    return holder_result
+
+
+# Computing the key
+
+
+def may_have_key(app: App, task: Signature) -> bool:
+    """Return whether the task is declared unique, or the call has the `unique_key` option."""
+    registered_task = app.tasks.find(task.task)
+    is_declared_unique = registered_task is not None and bool(registered_task.unique)
+    return is_declared_unique or "unique_key" in task.options
+
+
+def key_headers(
+    task: RunnableTask[..., Any, Any] | None,
+    name: str,
+    call: tuple[Sequence[Any], Mapping[str, Any]],
+    options: Mapping[str, Any],
+    headers: Mapping[str, Any],
+) -> dict[str, Any]:
+    """Return the headers that name a call's unique key, or none if this call has no key.
+
+    task: None if this process doesn't know it.
+    call: the positional and the keyword arguments.
+
+    Raises:
+        ImproperlyConfigured: `unique`, `unique_for` or `unique_key` cannot be used.
+    """
+    value = options.get("unique_key")
+    forms: list[str] = []
+    if value is None:
+        if task is None or not task.unique:
+            return {}
+        check_key_option("unique", task.unique, task.run, task.name)
+        if untag(call)[1] is not None:  # it comes from an outbox or from a message
+            call = task._convert_arguments(*call)
+        value = key_value(task.unique, task.run, *call)
+        if value is None and callable(task.unique):
+            return {}
+        if not (callable(task.unique) or dialects.current.sends_json_types):
+            forms = sorted(forms_in(name, value))
+    if tenant := tenants.from_headers(headers):  # its order 7 is not another tenant's
+        value = [tenant, value]
+    if types := sorted(_types_in(value)) + forms:
+        value = [value, types]
+    unique_for = options.get("unique_for") or (
+        TaskOptions.unique_for if task is None else task.unique_for
+    )
+    return {
+        KEY_HEADER: key_queue_name(KEY_QUEUE_PREFIX, name, value),
+        KEY_TTL_HEADER: _ttl_to_ms(unique_for),
+    }
+
+
+def attach_key(
+    task: RunnableTask[..., Any, Any] | None, call: Signature, outgoing: OutgoingMessage
+) -> None:
+    """Add a call's unique key to its message, if it has one."""
+    headers: Any = outgoing.properties.headers
+    headers.update(key_headers(task, call.task, (call.args, call.kwargs), call.options, headers))
+
+
+def key_to_acquire(app: App, batch: OutgoingBatch, task: Signature) -> UniqueKey | None:
+    """Return the key that the caller of a single task takes, or None if this call has none.
+
+    Raises:
+        ImproperlyConfigured: the call isn't a single task, or its key would last too long.
+    """
+    if task.subtask_type is not None:
+        raise ImproperlyConfigured(
+            "unique_key works only for single tasks, not for chains or groups"
+        )
+    headers: Any = batch.messages[-1].properties.headers
+    if KEY_HEADER not in headers:
+        if task.options.get("unique_key") is not None:
+            raise ImproperlyConfigured(
+                f"unique_key works only for tasks. Give the run of {task.task} an ID instead"
+            )
+        return None
+    raises = task.options.get("raise_on_duplicate")
+    if raises is None:
+        registered_task = app.tasks.find(task.task)
+        raises = registered_task is not None and registered_task.raise_on_duplicate
+    # No worker can renew the key before the task is due, so add the delay.
+    ttl_ms = headers[KEY_TTL_HEADER] + int(headers.get("x-delay") or 0)
+    if ttl_ms > KEY_IDLE_EXPIRY_MS:
+        days_max = KEY_IDLE_EXPIRY_MS // _DAY_MS
+        raise ImproperlyConfigured(
+            f"the task {task.task} would hold its unique lock for more than {days_max} days. Use "
+            "a shorter countdown, or a shorter unique_for"
+        )
+    return UniqueKey(headers[KEY_HEADER], task.options["task_id"], ttl_ms, bool(raises))
+
+
+def inherits_key(app: App, replaced: Request, replacement: Signature) -> bool:
+    """Return whether a replacement keeps the key of the call that it replaces.
+
+    A call holds one key, so another task that has a key of its own takes that one instead.
+    """
+    if replacement.subtask_type is not None:
+        return False
+    return replacement.task == replaced.task or not may_have_key(app, replacement)
+
+
+def keep_key(previous: Request, headers: dict[str, Any]) -> None:
+    """Give a call's next message the key that the call holds, whatever its arguments are now."""
+    if KEY_HEADER in previous.headers and headers.get("id") == previous.id:
+        headers.update({name: previous.headers.get(name) for name in (KEY_HEADER, KEY_TTL_HEADER)})
+
+
+def _ttl_to_ms(seconds: object) -> int:
+    try:
+        ttl_s = float(seconds)  # type: ignore[arg-type]  # a TypeError is handled below
+    except (TypeError, ValueError):
+        ttl_s = 0.0
+    if not 0 < ttl_s <= KEY_TTL_MAX_S:
+        raise ImproperlyConfigured(
+            f"unique_for must be a number of seconds, at most {KEY_TTL_MAX_S:.0f}, not {seconds!r}"
+        )
+    return max(int(ttl_s * 1000), 1)
+
+
+def _types_in(value: Any, path: str = "") -> Iterator[str]:
+    """Yield what tells typed values with the same data apart: classes, and which fields are set.
+
+    Unlike a type tag, this depends neither on modules nor on the order of dictionaries and sets.
+    """
+    kind: type = type(value)
+    parts: Iterable[tuple[object, object]] = ()
+    if (fields := fields_of(kind)) is not None:
+        yield f"{path} {kind.__name__} {sorted(getattr(value, '__pydantic_fields_set__', ()))}"
+        parts = ((name, getattr(value, name, None)) for name in fields)
+    elif isinstance(value, dict):
+        parts = value.items()
+    elif isinstance(value, list | tuple):
+        parts = enumerate(value)
+    elif isinstance(value, set | frozenset):
+        parts = (("", item) for item in value)
+    for key, part in parts:
+        yield from _types_in(part, f"{path}.{key}")

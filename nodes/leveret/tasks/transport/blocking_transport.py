@@ -1,0 +1,670 @@
+"""A process's connection to the broker, which sends tasks and receives results.
+
+It runs its own threads and returns futures, so any thread can use it, and so can trio and asyncio
+code. It connects on the first call, and again in a forked child.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from contextvars import copy_context
+from functools import cache, partial
+from math import inf
+from typing import Any, Final, TypeVar
+
+import trio
+from outcome import Error, Outcome, Value
+
+from leveret.amqp.blocked import is_cut_off
+from leveret.client import (
+    ClientError,
+    ConnectFailed,
+    ConnectionClosed,
+    ConnectionLost,
+    ConsumerCancelled,
+    NotFound,
+    TimedOut,
+    lowlevel,
+)
+from leveret.client import Queue as DeclaredQueue
+from leveret.client.any_client import run_blocking
+from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
+from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
+from leveret.client.blocking.waits import run_within, time_left
+from leveret.client.core.message import BaseMessage
+from leveret.extensions.key_watches import WATCH_ARGUMENT, WATCHED_KEYS_MAX
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.protocol.deadlines import Deadline
+from leveret.tasks.protocol.message import RESENT_HEADER
+from leveret.tasks.protocol.operations import Operation, OperationChannel
+from leveret.tasks.protocol.routing import Exchange, Queue
+from leveret.tasks.results.direct_reply import DirectReplyReceiver
+from leveret.tasks.results.queue import (
+    DIRECT_REPLY_QUEUE,
+    RESULT_PREFETCH,
+    ResultQueue,
+    probe_properties,
+    results_error,
+)
+from leveret.tasks.results.reusable_watch import ReusableWatch, start_watch
+from leveret.tasks.results.store import StoredMessages, add_skipped_ends
+from leveret.tasks.results.watcher import LINGER_S, ResultWatcher
+from leveret.tasks.support.async_bridge import (
+    await_future,
+    await_future_with_timeout,
+    run_in_thread,
+)
+
+from . import publish_planner
+from .interface import Transport
+from .publish_planner import (
+    PublishPlanner,
+    declare_queue,
+    declare_result_queue,
+    is_mandatory,
+    publish_error,
+)
+
+log = logging.getLogger("leveret.tasks.link")
+
+T = TypeVar("T")
+RETRY_DELAY_S: Final = 0.5
+"""The delay before a request is retried."""
+IDLE_CHANNELS_MAX: Final = 8
+"""How many channels stay open for later lookups. Opening one costs the node as much as a lookup."""
+WRITE_MESSAGES_MAX: Final = 100
+"""The maximum number of messages in one socket write. Larger writes would hold up other threads'
+calls."""
+CHECK_THREADS_MAX: Final = 4
+
+
+@cache
+def _check_threads(_pid: int) -> ThreadPoolExecutor:
+    """Return the threads that all of a process's `run_check_async` calls share."""
+    return ThreadPoolExecutor(CHECK_THREADS_MAX, "leveret.tasks check")
+
+
+def declare_bound_queue(channel: Channel, queue: Queue) -> DeclaredQueue:
+    """Declare a queue with its exchanges and bindings, as Celery does."""
+    return run_blocking(declare_queue(OperationChannel(channel), queue))
+
+
+def declare_exchange(channel: Channel, exchange: Exchange) -> None:
+    """Declare an exchange."""
+    run_blocking(publish_planner.declare_exchange(OperationChannel(channel), exchange))
+
+
+class BlockingTransport(Transport):
+    """An app's thread-based connection to the broker, opened on first use.
+
+    timeout_s: how long a call waits for the broker's confirm.
+    waits_for_node: the first connection waits that long for a node too, as a lost one does.
+    """
+
+    def __init__(
+        self, urls: Sequence[str], *, name: str, timeout_s: float, waits_for_node: bool = False
+    ) -> None:
+        self._urls = list(urls)
+        self._name = name
+        self._timeout_s = timeout_s
+        self._waits_for_node = waits_for_node
+        self._gave_up_at_s = -inf
+        self._checked_offsets: dict[str, int] = {}
+        """For each key, how far `add_skipped_ends` has already searched."""
+        self.result_queues = {}
+        self.watchers = {}
+        self._reset()
+
+    def _reset(self) -> None:
+        self._lock = interruptible_lock()
+        self._pid = os.getpid()
+        self._idle_watches: dict[bool, list[ReusableWatch]] = {False: [], True: []}
+        """The watches that no call is using, by their `in_full`."""
+        self._timed_out_outage: int | None = None
+        """Identifies the outage during which a call last timed out: the connection's number of
+        reconnects at that time."""
+        self._forget_connection()
+
+    def _forget_connection(self) -> None:
+        self._channel: Channel | None = None
+        self._connection: Connection | None = None
+        self._planner = PublishPlanner()
+        self._idle_channels: list[Channel] = []
+        self._numbered_channels: list[Channel] = []
+        """Idle channels for batches with reserved numbers. Other messages would use those up."""
+        self._direct_replies: tuple[DirectReplyReceiver, Channel] | None = None
+        """The receiver of direct replies and its channel. None unless results come from the result
+        stream."""
+
+    @property
+    def is_reconnecting(self) -> bool:
+        connection = self._connection
+        if connection is None or connection.is_connected or self._pid != os.getpid():
+            return False
+        return connection.statistics().state != "CLOSED"
+
+    def _check_connection(self) -> None:
+        """Drop a closed connection, so that the next use opens a new one.
+
+        Raises:
+            OperationalError: a call has already timed out during the current outage.
+        """
+        connection = self._connection
+        if connection is None or connection.is_connected or self._pid != os.getpid():
+            return
+        statistics = connection.statistics()
+        if statistics.state == "CLOSED":
+            with self._lock:
+                if self._connection is connection:
+                    self._forget_connection()
+        elif statistics.recoveries == self._timed_out_outage:
+            # Fail fast, so that repeated calls neither block each time nor fill the memory.
+            raise OperationalError(
+                "could not send the task, because the broker cannot be reached; the app is still "
+                "trying to reconnect"
+            )
+
+    def _ensure_channel(self) -> Channel:
+        """Return the channel for publishing tasks, connecting first if necessary."""
+        if self._pid != os.getpid():
+            # A forked child can't share its parent's socket, and doesn't have its threads.
+            self._reset()
+        if (channel := self._channel) is not None:
+            return channel  # an event loop must not wait for the lock
+        began_s = time.monotonic()
+        # After one call has waited in vain, the next ones fail fast, as in `_check_connection`.
+        may_wait = self._waits_for_node and began_s > self._gave_up_at_s + self._timeout_s
+        has_warned = False
+        while True:
+            try:
+                # The time starts before the lock, so that waiting threads' timeouts don't add up.
+                return run_within(self._timeout_s, self._connect)
+            except ConnectFailed as error:
+                if not may_wait:
+                    raise
+                if time.monotonic() > began_s + self._timeout_s:
+                    self._gave_up_at_s = time.monotonic()
+                    raise
+                if not has_warned:
+                    has_warned = True
+                    log.warning("waiting up to %g s for the broker: %s", self._timeout_s, error)
+            time.sleep(RETRY_DELAY_S)
+
+    def _connect(self) -> Channel:
+        with self._lock:
+            if self._channel is None:
+                if self._connection is not None:  # an earlier call was interrupted here
+                    self._connection.close()
+                self._connection = connect(self._urls, name=self._name, timeout_s=self._timeout_s)
+                self._connection.mark_resent(RESENT_HEADER)
+                self._channel = self._connection.channel()
+                self._gave_up_at_s = -inf
+            return self._channel
+
+    @property
+    def is_in_alarm(self) -> bool:
+        """Whether a memory or disk alarm makes this connection's publishes wait."""
+        reason = None if self._connection is None else self._connection.blocked
+        return reason is not None and not is_cut_off(reason)
+
+    def channel(self) -> Channel:
+        """Open a new channel, separate from the one that sends tasks. The caller must close it.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        try:
+            return self._connected().channel()
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
+
+    def _connected(self) -> Connection:
+        """Return the connection, connecting first if necessary."""
+        self._check_connection()
+        try:
+            self._ensure_channel()
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
+        assert self._connection is not None
+        return self._connection
+
+    def run_operation(self, operation: Operation[T]) -> T:
+        with self.channel() as channel:
+            try:
+                return run_blocking(operation(OperationChannel(channel)))
+            except ClientError as error:
+                _close_after(error, channel)
+                raise self._to_operational_error(error) from error
+
+    async def run_operation_async(self, operation: Operation[T], *, must_finish: bool = False) -> T:
+        del must_finish  # nothing cancels a thread
+        return await run_in_thread(partial(self.run_operation, operation))
+
+    async def run_check_async(self, operation: Operation[T]) -> T:
+        answer = _check_threads(os.getpid()).submit(self.run_operation, operation)
+        try:
+            return await await_future(answer)
+        finally:
+            answer.cancel()
+
+    def start_operation(self, operation: Operation[None], *, must_finish: bool = False) -> None:
+        del must_finish
+        _start_thread(partial(self.run_operation, operation))
+
+    @contextmanager
+    def _borrow_channel(self) -> Generator[Channel]:
+        """Lend an open channel. It is closed if the block fails, which cancels its consumers."""
+        self._check_connection()
+        if self._pid != os.getpid():
+            self._reset()
+        idle = self._idle_channels
+        try:
+            channel = idle.pop()
+        except IndexError:
+            channel = self.channel()
+            idle = self._idle_channels  # it may have connected
+        try:
+            yield channel
+        except BaseException as error:
+            _close_after(error, channel)
+            raise
+        if len(idle) < IDLE_CHANNELS_MAX:
+            idle.append(channel)
+        else:
+            channel.close()
+
+    def run_on_idle_channel(self, operation: Operation[T]) -> T:
+        """Run an operation that leaves its channel as it found it, and that may be repeated.
+
+        Raises:
+            OperationalError: the operation failed.
+        """
+
+        def run() -> T:
+            with self._borrow_channel() as channel:
+                return run_blocking(operation(OperationChannel(channel)))
+
+        return self._retry_until_quorum(run)
+
+    run_deletion = run_on_idle_channel
+
+    def close(self) -> None:
+        """Close the connection. The next use opens a new one."""
+        if self._pid != os.getpid():
+            self._reset()  # a thread of the parent may hold the lock
+        with self._lock:
+            connection = self._connection
+            self._forget_connection()
+        if connection is not None:
+            connection.close()
+
+    def _retry_until_quorum(self, request: Callable[[], T]) -> T:
+        """Call `request`, and retry it while the cluster has no quorum.
+
+        Raises:
+            OperationalError: the request failed for another reason, or the timeout has passed.
+        """
+        deadline = time.monotonic() + time_left(self._timeout_s)
+        while True:
+            try:
+                return request()
+            except ClientError as error:
+                connection = self._connection
+                is_closed = connection is None or connection.statistics().state == "CLOSED"
+                may_retry = isinstance(error, ConnectionClosed) and not is_closed
+                if not may_retry or time.monotonic() > deadline:
+                    raise self._to_operational_error(error) from error
+            time.sleep(RETRY_DELAY_S)
+
+    # Calls. `_declare_for` and `_publish_and_wait` block, so they are for `run_blocking`.
+
+    async def _declare_for(self, batch: OutgoingBatch) -> None:
+        channel = self._ensure_channel()
+        with self._lock:
+            for operation in self._planner.declarations(batch):
+                self._declare(channel, operation)
+
+    def _declare(self, channel: Channel, operation: Operation[object]) -> None:
+        self._retry_until_quorum(lambda: run_blocking(operation(OperationChannel(channel))))
+
+    def _publish(
+        self, channel: Channel, batch: OutgoingBatch
+    ) -> list[tuple[OutgoingMessage, Future[None]]]:
+        """Publish a batch's messages, and return each with the future of its confirm."""
+        connection = self._connection
+        if connection is None:
+            raise ConnectionClosed(
+                "the app was closed while it was sending the task. Send the task again"
+            )
+        if self._direct_replies is not None:
+            receiver, results = self._direct_replies
+            if receiver.attach_address(batch, connection.recoveries):
+                results.publish_soon(b"", RESULT_STREAM, properties=probe_properties())
+        sent: list[tuple[OutgoingMessage, Future[None]]] = []
+
+        def write(messages: Sequence[OutgoingMessage]) -> None:
+            for outgoing in messages:
+                confirm = channel.publish_soon(
+                    outgoing.body,
+                    outgoing.routing_key,
+                    exchange=outgoing.exchange,
+                    properties=outgoing.properties,
+                    mandatory=is_mandatory(outgoing),
+                    declare=outgoing.declare,
+                )
+                sent.append((outgoing, confirm))
+
+        if len(batch.messages) == 1:  # it is written before its future is created
+            write(batch.messages)
+        else:
+            for start in range(0, len(batch.messages), WRITE_MESSAGES_MAX):
+                messages = batch.messages[start : start + WRITE_MESSAGES_MAX]
+                lowlevel.write_at_once(connection, partial(write, messages))
+        if self._direct_replies is not None and len(sent) == 1:
+            receiver, _ = self._direct_replies
+            outgoing, confirm = sent[0]
+            receiver.track_confirm(outgoing, confirm)
+        return sent
+
+    def send(self, batch: OutgoingBatch) -> None:
+        for publisher in batch.step_through_chunks():
+            self._check_connection()
+            try:
+                run_within(self._timeout_s, self._send_chunk, batch, publisher)
+            except (ClientError, TimeoutError) as error:
+                raise self._to_operational_error(error) from error
+
+    def _send_chunk(self, batch: OutgoingBatch, publisher: tuple[str, int] | None) -> None:
+        self._ensure_channel()
+        connection = self._connection
+        numbered = None
+        if publisher and connection and connection.capabilities.is_leveret:
+            numbered = partial(self._publish_numbered, connection, publisher)
+        run_blocking(self._planner.send(batch, self._declare_for, self._publish_and_wait, numbered))
+
+    async def send_async(self, batch: OutgoingBatch) -> None:
+        for _ in batch.step_through_chunks():
+            self._check_connection()
+            try:
+                await self._send_chunk_async(batch)
+            except (ClientError, TimeoutError) as error:
+                raise self._to_operational_error(error) from error
+
+    async def _send_chunk_async(self, batch: OutgoingBatch) -> None:
+        deadline = Deadline(self._timeout_s)
+
+        async def declare(batch: OutgoingBatch) -> None:
+            await run_in_thread(
+                lambda: run_within(deadline.wait_s, run_blocking, self._declare_for(batch))
+            )
+
+        if self._channel is None or self._pid != os.getpid():
+            await run_in_thread(self._ensure_channel)
+        await self._planner.send(batch, declare, partial(self._publish_and_await, deadline))
+
+    async def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:
+        sent = self._publish(self._ensure_channel(), batch)
+        try:
+            return [confirm.exception(time_left(threading.TIMEOUT_MAX)) for _, confirm in sent]
+        except BaseException:
+            _cancel_unconfirmed(sent)
+            raise
+
+    async def _publish_numbered(
+        self, connection: Connection, publisher: tuple[str, int], batch: OutgoingBatch
+    ) -> list[BaseException | None]:
+        idle = self._numbered_channels
+        try:
+            channel = idle.pop()
+        except IndexError:
+            channel = connection.channel(publisher=publisher)
+
+        def write() -> list[tuple[OutgoingMessage, Future[None]]]:
+            lowlevel.set_publisher(channel, publisher)
+            return self._publish(channel, batch)
+
+        with ExitStack() as on_failure:
+            on_failure.callback(channel.close)  # it may have unconfirmed messages
+            sent = lowlevel.write_at_once(connection, write)
+            errors = [confirm.exception(time_left(threading.TIMEOUT_MAX)) for _, confirm in sent]
+            if not any(errors):
+                on_failure.pop_all()
+                idle.append(channel)
+            return errors
+
+    async def _publish_and_await(
+        self, deadline: Deadline, batch: OutgoingBatch
+    ) -> list[BaseException | None]:
+        sent = self._publish(self._ensure_channel(), batch)
+        errors: list[BaseException | None] = []
+        for _, confirm in sent:
+            try:
+                await await_future_with_timeout(confirm, deadline.wait_s)
+            except ClientError as error:
+                errors.append(error)
+            except BaseException:
+                _cancel_unconfirmed(sent)
+                raise
+            else:
+                errors.append(None)
+        return errors
+
+    def _to_operational_error(self, error: ClientError | TimeoutError) -> OperationalError:
+        connection = self._connection
+        if (
+            isinstance(error, TimeoutError | TimedOut)
+            and connection is not None
+            and not connection.is_connected
+        ):
+            self._timed_out_outage = connection.statistics().recoveries
+        return publish_error(error, self._timeout_s)
+
+    # Results
+
+    @property
+    def supports_result_stream(self) -> bool:
+        """Whether the broker can store results in a shared stream. Connects if necessary.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        return self._connected().capabilities.is_leveret
+
+    def consume_results(
+        self,
+        result_queue: ResultQueue,
+        on_result: Callable[[BaseMessage], None],
+        on_closed: Callable[[Exception], None],
+    ) -> None:
+        """Pass this process's results to `on_result`, until `close` is called.
+
+        `on_closed` is called with the reason when the consumer ends. Both callbacks run in the
+        connection's thread, so they must not block.
+        """
+        channel = self.channel()
+        receiver = DirectReplyReceiver(on_result)
+        try:
+            self._declare(channel, partial(declare_result_queue, result_queue=result_queue))
+            name = result_queue.queue.name
+            options = result_queue.consume_options
+            deliveries = self._retry_until_quorum(
+                lambda: channel.consume(name, prefetch=RESULT_PREFETCH, **options)
+            )
+            if result_queue.is_stream:
+                # A separate channel lets direct replies overtake results that wait for the disk.
+                direct = self.channel()
+                direct.consume(DIRECT_REPLY_QUEUE, no_ack=True).hand_to(
+                    receiver.on_direct_reply, lambda: None
+                )
+                direct.publish(b"", RESULT_STREAM, properties=probe_properties())
+                self._direct_replies = receiver, direct
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
+
+        ack_turns = result_queue.ack_turns()
+
+        def on_message(message: Message) -> None:
+            receiver.on_message(message)
+            if next(ack_turns):
+                message.ack(multiple=True)
+
+        def on_consumer_end() -> None:
+            error = deliveries.error
+            is_lost = isinstance(error, ConnectionLost) or not isinstance(error, ConnectionClosed)
+            if is_lost and self._pid == os.getpid():  # a forked child starts its own consumer
+                log.warning(
+                    "this app can no longer receive task results", extra={"why": str(error)}
+                )
+            on_closed(results_error(error))
+
+        deliveries.hand_to(on_message, on_consumer_end)
+
+    def poll(
+        self, task_ids: Sequence[str], start: Operation[Deliveries] = start_watch
+    ) -> StoredMessages:
+        """Read the states of tasks, or only the newest if there are many, and none is an end.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        found = StoredMessages()
+        for index in range(0, len(task_ids), WATCHED_KEYS_MAX):
+            some = task_ids[index : index + WATCHED_KEYS_MAX]
+            with self.watch_keys(some, start, in_full=False) as (stored, _):
+                found.by_key |= stored.by_key
+                found.is_partial |= stored.is_partial
+        self.add_skipped_ends(found)
+        return found
+
+    def add_skipped_ends(self, stored: StoredMessages) -> None:
+        """Complete the histories in which a partial read has skipped an end."""
+        if stored.is_partial:
+            search = partial(add_skipped_ends, stored=stored, checked=self._checked_offsets)
+            stored.is_partial = not self.run_on_idle_channel(search)
+
+    def start_poll(self, task_ids: Sequence[str], take: Callable[[StoredMessages], T]) -> Future[T]:
+        return _start_thread(lambda: take(self.poll(task_ids)))
+
+    def start_reading(self, read: Callable[[], Coroutine[object, None, None]]) -> Future[None]:
+        return _start_thread(lambda: run_blocking(read()))
+
+    async def run_watch(self, watcher: ResultWatcher[Any]) -> None:
+        pid = os.getpid()
+
+        def on_message(message: Message) -> None:
+            message.ack()
+            watcher.on_message(message)
+
+        def on_consumer_end() -> None:
+            if pid == os.getpid():  # a forked child starts its own watcher
+                watcher.fail(results_error(deliveries.error))
+
+        with self.channel() as channel:
+            consume = partial(
+                channel.consume,
+                RESULT_STREAM,
+                prefetch=RESULT_PREFETCH,
+                arguments={WATCH_ARGUMENT: True},
+            )
+            deliveries = self._retry_until_quorum(consume)
+            watcher.send_changes = partial(
+                lowlevel.change_blocking_watch, deliveries, watcher.next_request
+            )
+            deliveries.hand_to(on_message, on_consumer_end)
+            while not watcher.close_if_unused():
+                watcher.unused.result()
+                time.sleep(LINGER_S)  # noqa: ASYNC251 - `start_reading` has its own thread
+
+    @contextmanager
+    def watch_keys(
+        self, keys: Sequence[str], start: Operation[Deliveries] = start_watch, *, in_full: bool
+    ) -> Generator[tuple[StoredMessages, Callable[[float], BaseMessage | None]]]:
+        """Read up to `WATCHED_KEYS_MAX` keys, with a watch that stays for later calls.
+
+        The block gets the stored messages, and `ReusableWatch.receive` for the later ones.
+
+        start: runs `start_watch`, if no watch is idle.
+
+        Raises:
+            OperationalError: the broker is unreachable, or has cancelled the consumer.
+        """
+
+        def receive(timeout_s: float) -> BaseMessage | None:
+            try:
+                return watch.receive(timeout_s)
+            except ClientError as error:
+                raise results_error(error) from error
+
+        read = partial(self._read_with_watch, keys, start, in_full=in_full)
+        watch, stored = self._retry_until_quorum(read)
+        idle = self._idle_watches[in_full]
+        try:
+            yield stored, receive
+        finally:
+            watch.release()
+            if watch.has_ended or len(idle) >= IDLE_CHANNELS_MAX:
+                watch.close()
+            else:
+                idle.append(watch)
+
+    def _read_with_watch(
+        self, keys: Sequence[str], start: Operation[Deliveries], *, in_full: bool
+    ) -> tuple[ReusableWatch, StoredMessages]:
+        self._connected()  # A forked child drops its parent's watches here.
+        while True:
+            with ExitStack() as on_failure:
+                try:
+                    watch = self._idle_watches[in_full].pop()
+                except IndexError:
+                    watch = None
+                if watch is None:
+                    channel = self.channel()
+                    on_failure.callback(channel.close)
+                    deliveries = run_blocking(start(OperationChannel(channel)))
+                    watch = ReusableWatch(channel, deliveries, in_full=in_full)
+                else:
+                    on_failure.callback(watch.close)
+                    if watch.has_ended:
+                        continue
+                try:
+                    stored = watch.read(keys, self._timeout_s)
+                except (ConsumerCancelled, NotFound):  # The stream was deleted.
+                    continue
+                on_failure.pop_all()
+                return watch, stored
+
+
+def _start_thread(function: Callable[[], T]) -> Future[T]:
+    """Run a function in an idle or a new thread, which doesn't delay the program's exit."""
+    future: Future[T] = InterruptibleFuture()
+
+    def finish(ended: Outcome[T]) -> None:
+        try:
+            if isinstance(ended, Value):
+                future.set_result(ended.value)
+            elif isinstance(ended, Error):
+                future.set_exception(ended.error)
+        except InvalidStateError:
+            return  # it is cancelled
+
+    trio.lowlevel.start_thread_soon(partial(copy_context().run, function), finish)
+    return future
+
+
+def _close_after(error: BaseException, channel: Channel) -> None:
+    """Close a channel. After a timeout, don't wait for the broker again."""
+    run_within(0 if isinstance(error, TimedOut) else inf, channel.close)
+
+
+def _cancel_unconfirmed(sent: Sequence[tuple[OutgoingMessage, Future[None]]]) -> None:
+    """Cancel the unconfirmed publishes, so they aren't resent after the call has failed."""
+    for _, confirm in sent:
+        confirm.cancel()

@@ -1,0 +1,254 @@
+"""An app's transport in a worker or inside `app.open()`, which needs no helper thread."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import (
+    AsyncIterable,
+    Callable,
+    Coroutine,
+    Generator,
+    Sequence,
+)
+from concurrent.futures import Future
+from contextlib import AsyncExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+from leveret.client import (
+    Channel,
+    ClientError,
+    ConsumerCancelled,
+)
+from leveret.client.core.message import BaseMessage
+from leveret.client.loops import current_loop
+from leveret.client.lowlevel import (
+    ack_nowait,
+    change_watch,
+)
+from leveret.extensions.key_watches import WATCH_ARGUMENT
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks.config.configuration import Configuration
+from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.protocol.batch import OutgoingBatch
+from leveret.tasks.protocol.operations import Operation, OperationChannel
+from leveret.tasks.results.direct_reply import DirectReplyReceiver
+from leveret.tasks.results.queue import (
+    DIRECT_REPLY_QUEUE,
+    RESULT_PREFETCH,
+    ResultQueue,
+    probe_properties,
+    results_error,
+)
+from leveret.tasks.results.store import StoredMessages, poll_stored
+from leveret.tasks.results.watcher import LINGER_S, ResultWatcher
+from leveret.tasks.support.async_bridge import await_future
+
+from .async_transport import AsyncTransport, retry_until_quorum
+from .interface import Transport
+from .publish_planner import (
+    declare_result_queue,
+    publish_error,
+)
+
+log = logging.getLogger("leveret.tasks.native")
+
+T = TypeVar("T")
+
+
+class LoopTransport(Transport):
+    """Runs requests in the loop of an `AsyncTransport`, also for other threads and loops."""
+
+    def __init__(self, inner: AsyncTransport, conf: Configuration) -> None:
+        self.inner = inner
+        self.background = inner.background
+        self.result_queues = {}
+        self.watchers = {}
+        self._connection = inner.connection
+        self._conf = conf
+        self._loop = current_loop()
+        self._direct_replies: tuple[DirectReplyReceiver, Callable[[], None]] | None = None
+        """The receiver of direct replies, and a function that publishes a probe to learn the reply
+        address. None unless results come from the result stream."""
+
+    @property
+    def is_reconnecting(self) -> bool:
+        return not self._connection.is_connected
+
+    @contextmanager
+    def _timeout(self) -> Generator[None]:
+        timeout_s = self._conf.task_publish_timeout
+        try:
+            with self._loop.cancel_scope(self._loop.now() + timeout_s) as limit:
+                yield
+        except ClientError as error:
+            raise publish_error(error, timeout_s) from error
+        if limit.cancelled_caught:
+            raise publish_error(TimeoutError(), timeout_s)
+
+    def send(self, batch: OutgoingBatch) -> None:
+        self.background.submit(partial(self._send, batch)).result()
+
+    async def send_async(self, batch: OutgoingBatch) -> None:
+        await self.background.run_from_any_loop(partial(self._send, batch))
+
+    async def _send(self, batch: OutgoingBatch) -> None:
+        if self._direct_replies is not None:
+            receiver, send_probe = self._direct_replies
+            if receiver.attach_address(batch, self._connection.recoveries):
+                send_probe()
+        for publisher in batch.step_through_chunks():
+            with self._timeout():
+                await self.inner.send(batch, publisher=publisher)
+
+    def run_operation(self, operation: Operation[T]) -> T:
+        return self.background.submit(partial(self._run, operation)).result()
+
+    async def run_operation_async(self, operation: Operation[T], *, must_finish: bool = False) -> T:
+        run = partial(self._run, operation)
+        if must_finish:
+            return await await_future(self.background.submit(run, must_finish=True))
+        return await self.background.run_from_any_loop(run)
+
+    run_check_async = run_operation_async
+
+    def start_operation(self, operation: Operation[None], *, must_finish: bool = False) -> None:
+        self.background.submit(partial(self._run, operation), must_finish=must_finish)
+
+    def run_deletion(self, operation: Operation[None]) -> None:
+        async def run() -> None:
+            try:
+                await self._run(operation)
+            except OperationalError as error:
+                log.warning("a request about stored results failed: %s", error.__cause__ or error)
+
+        if self.background.is_in_loop_thread:
+            self.background.finish_soon(run)
+        else:
+            self.run_operation(operation)
+
+    async def _run(self, operation: Operation[T]) -> T:
+        with self._timeout():
+            return await self.inner.run_operation(operation)
+
+    # Results
+
+    def start_poll(self, task_ids: Sequence[str], take: Callable[[StoredMessages], T]) -> Future[T]:
+        read = partial(poll_stored, keys=task_ids)
+
+        async def poll() -> T:
+            return take(await self._run(read))
+
+        return self.background.submit(poll)
+
+    def start_reading(self, read: Callable[[], Coroutine[object, None, None]]) -> Future[None]:
+        return self.background.submit(read)
+
+    async def consume_results(
+        self,
+        result_queue: ResultQueue,
+        on_result: Callable[[BaseMessage], None],
+        on_closed: Callable[[Exception], None],
+    ) -> None:
+        """Start passing this process's results to `on_result`, in the background.
+
+        `on_closed` is called with the reason if the consumer fails later.
+
+        Raises:
+            ClientError: the broker refused the consumer.
+        """
+        name = result_queue.queue.name
+        options = dict(result_queue.consume_options)
+        receiver = DirectReplyReceiver(on_result)
+        started = Future[None]()
+
+        async def consume() -> None:
+            async with self._connection.channel() as channel, AsyncExitStack() as stack:
+                await declare_result_queue(OperationChannel(channel), result_queue)
+                ack_turns = result_queue.ack_turns()
+                deliveries = await stack.enter_async_context(
+                    channel.consume(name, prefetch=RESULT_PREFETCH, **options)
+                )
+                if result_queue.is_stream:
+                    replies = await stack.enter_async_context(
+                        channel.consume(DIRECT_REPLY_QUEUE, no_ack=True)
+                    )
+                    self.background.start_soon(partial(_read_direct_replies, replies, receiver))
+                    await channel.publish(b"", name, properties=probe_properties())
+                    probe = partial(_send_probe, channel)
+                    self._direct_replies = receiver, partial(self.background.start_soon, probe)
+                if not started.done():
+                    started.set_result(None)
+                async for message in deliveries:
+                    if message.offset is not None:
+                        options["offset"] = message.offset + 1
+                    receiver.on_message(message)
+                    if next(ack_turns):
+                        await message.ack(multiple=True)
+
+        async def keep_consuming() -> None:
+            while True:
+                try:
+                    return await retry_until_quorum(self._connection, consume)
+                except ConsumerCancelled:
+                    log.warning("queue %s was deleted, so the app declares it again", name)
+                    if result_queue.is_stream:
+                        options["offset"] = "first"
+                except Exception as error:
+                    if not started.done():
+                        started.set_exception(error)
+                        return None
+                    on_closed(results_error(error))
+                    raise
+
+        self.background.start_soon(keep_consuming)
+        await await_future(started)
+
+    async def run_watch(self, watcher: ResultWatcher[Any]) -> None:
+        def on_message(message: BaseMessage) -> None:
+            ack_nowait(message)
+            watcher.on_message(message)
+
+        def call_in_loop(function: Callable[[], None]) -> None:
+            if self.background.is_in_loop_thread:
+                function()
+            else:
+                with suppress(RuntimeError):  # the loop has ended
+                    self._loop.call_soon_threadsafe(function)
+
+        async def consume() -> None:
+            async with (
+                self._connection.channel() as channel,
+                channel.consume(
+                    RESULT_STREAM, prefetch=RESULT_PREFETCH, arguments={WATCH_ARGUMENT: True}
+                ) as deliveries,
+            ):
+                send = partial(change_watch, deliveries, watcher.next_request)
+                watcher.send_changes = partial(call_in_loop, send)
+                await deliveries.hand_to(on_message)
+
+        async def cancel_when_unused() -> None:
+            while not watcher.close_if_unused():
+                await await_future(watcher.unused)
+                await self._loop.sleep(LINGER_S)
+            scope.cancel()
+
+        try:
+            with self._loop.cancel_scope() as scope:
+                self.background.start_soon(cancel_when_unused)
+                await retry_until_quorum(self._connection, consume)
+        except ClientError as error:
+            raise results_error(error) from error
+
+
+async def _send_probe(channel: Channel) -> None:
+    with suppress(ClientError):  # results still arrive through the stream
+        await channel.publish(b"", RESULT_STREAM, properties=probe_properties())
+
+
+async def _read_direct_replies(
+    replies: AsyncIterable[BaseMessage], receiver: DirectReplyReceiver
+) -> None:
+    with suppress(ClientError):  # the stream's consumer gets the same error
+        async for message in replies:
+            receiver.on_message(message)

@@ -1,0 +1,100 @@
+"""The broker operations that revoke calls, for callers and workers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from leveret.extensions import revocations
+from leveret.task_protocol.revocations import stamp_keys
+from leveret.tasks.protocol.operations import OperationChannel
+
+from . import revocation_fallback
+
+_REQUEST_OVERHEAD_BYTES: Final = 256
+
+
+@dataclass
+class Revocation:
+    """The broker's answer."""
+
+    is_stored: bool
+    """False if the broker only keeps its list of the last day."""
+    names: dict[str, str | None] = field(default_factory=dict)
+    """The task's name, by ID, as in `Revoked`."""
+    unreleased: list[str] = field(default_factory=list)
+    """The keys to pass to `release`."""
+    reported: set[str] = field(default_factory=set)
+    """The IDs whose state the broker has taken care of."""
+
+
+def split_keys(channel: OperationChannel, keys: Sequence[str]) -> Iterator[list[str]]:
+    """Split keys into lists that fit into one request."""
+    size = revocations.keys_per_request(channel.payload_max)
+    return (list(keys[start : start + size]) for start in range(0, len(keys), size))
+
+
+async def revoke(
+    channel: OperationChannel,
+    ids: Sequence[str] = (),
+    stamps: Mapping[str, object] | None = None,
+    *,
+    signal: str = "",
+    is_relayed: bool = False,
+    reports: bool = False,
+    keep_s: int | None = None,
+) -> Revocation:
+    """Revoke calls by their IDs or stamps. `Revoke` describes the options."""
+    signal = signal[: revocations.SIGNAL_CHARS_MAX]
+    if not channel.capabilities.is_leveret:
+        if not is_relayed:
+            await revocation_fallback.announce(channel, ids, stamps, signal)
+        return Revocation(is_stored=False)
+    revocation = Revocation(is_stored=True)
+    possible_ids = [id_ for id_ in ids if is_valid_id(id_)]
+    for part in split_keys(channel, possible_ids):
+        request = revocations.Revoke(
+            part, is_relayed=is_relayed, signal=signal, reports=reports, keep_s=keep_s
+        )
+        reply = await channel.request(request, revocations.Revoked)
+        revocation.names.update(zip(part, reply.names, strict=True))
+        if reply.is_reported:
+            revocation.reported.update(part)
+        if not reply.is_released:
+            revocation.unreleased += part
+    for some in _split_stamps(stamps or {}, channel.payload_max // 2):
+        text = json.dumps(some, default=str)
+        if len(text) > channel.payload_max - _REQUEST_OVERHEAD_BYTES:
+            continue  # no call has room for such a stamp in its headers
+        request = revocations.Revoke(stamps=text, is_relayed=is_relayed, signal=signal)
+        if not (await channel.request(request, revocations.Revoked)).is_released:
+            revocation.unreleased += stamp_keys(some)
+    return revocation
+
+
+def _split_stamps(stamps: Mapping[str, object], bytes_max: int) -> Iterator[dict[str, object]]:
+    for name, value in stamps.items():
+        values = list(value) if isinstance(value, list | tuple) else [value]
+        size_bytes = len(json.dumps(values, default=str))
+        if len(values) > revocations.KEYS_MAX or (len(values) > 1 and size_bytes > bytes_max):
+            yield from _split_stamps({name: values[::2]}, bytes_max)
+            yield from _split_stamps({name: values[1::2]}, bytes_max)
+        else:
+            yield {str(name): values}
+
+
+async def release(channel: OperationChannel, keys: Sequence[str]) -> None:
+    """Free the unique keys and queue room of these calls, if they are revoked."""
+    if channel.capabilities.is_leveret:
+        for part in split_keys(channel, keys):
+            await channel.request(revocations.Release(part), revocations.Released)
+
+
+def is_valid_id(id_: str) -> bool:
+    """Return whether a message can have this text as its correlation ID."""
+    try:
+        return 0 < len(id_.encode()) <= revocations.NAME_BYTES_MAX
+    except UnicodeEncodeError:
+        return False

@@ -1,0 +1,289 @@
+"""Locks in the broker, which let only one task with a given key wait or run at a time.
+
+A key is a queue whose arguments name the task that holds it. The first declaration succeeds, and
+the broker refuses later ones with other arguments. A marker message in the queue names the holder
+and shows that its task was sent; the marker expires with the key. A key without a marker belongs to
+a caller that is still sending or has died, so others take it over after a short wait.
+
+The marker of a call also names the call's queue. Whoever finds the key taken asks the broker
+whether that call still exists, so a key doesn't outlast a call that was purged or dropped.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+from leveret.amqp.fields import Table
+from leveret.amqp.system_queues import system_mark
+from leveret.client import NotFound, PreconditionFailed, Properties, Queue
+from leveret.extensions.waiting_calls import CheckedKey, CheckKey
+from leveret.task_protocol import locks
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
+from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.protocol.operations import OperationChannel
+from leveret.tasks.protocol.serialization import json_default
+from leveret.tasks.support.introspection import signature_of
+
+KEY_TEXT_LENGTH_MAX: Final = 200
+"""The length above which `key_text` returns a hash."""
+_TASK_NAME_LENGTH_MAX: Final = 150
+_DIGEST_LENGTH: Final = 32
+"""How much of the task's name and of the key's hash goes into the name of the key's queue."""
+KEY_HEADER: Final = locks.KEY_HEADER
+KEY_TTL_HEADER: Final = "x-unique-for"
+"""The task header with the key's time to live, in milliseconds."""
+KEY_TTL_MAX_S: Final = 7 * 86_400.0
+KEY_IDLE_EXPIRY_MS: Final = 45 * 86_400_000
+"""An unused key's queue expires after this time."""
+MARKER_TIMEOUT_S: Final = 5.0
+"""How long other callers wait for a key's marker message before they take the key over.
+
+If the key's holder takes longer to send its task, it may lose the key. Then both tasks run, one
+after the other."""
+MARKER_POLL_INTERVAL_S: Final = 0.05
+"""How often a competing caller checks for the marker."""
+ANY_QUEUE: Final = ""
+"""Stands for the queue of a call that an exchange routes."""
+_QUEUE_HEADER: Final = "x-call-queue"
+_GROUP_HEADER: Final = "x-call-group"
+_NO_RESULT_HEADER: Final = "x-call-without-result"
+
+
+class CallPlace(NamedTuple):
+    """The queue in which a call waits, and its message group, if it has one."""
+
+    queue: str
+    group: str = ""
+
+
+class KeyHolder(NamedTuple):
+    """The task that holds a key.
+
+    place: None for the key of a limit, which no call holds.
+    has_result: False if a duplicate can't take its result, and so must be sent. That applies to a
+        workflow's step, and to a function that runs on after its call has ended.
+    """
+
+    id: str
+    place: CallPlace | None = None
+    has_result: bool = True
+
+
+async def acquire_key(
+    channel: OperationChannel, key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS
+) -> KeyHolder | None:
+    """Acquire a key for the task `id_`. Return None, or the task that holds it.
+
+    idle_ms: how long the broker keeps a key that nobody uses.
+    """
+    waited_s = 0.0
+    stale_holder = None
+    while True:
+        if await declare_key_queue(channel, key, id_, idle_ms):
+            return None
+        try:
+            marker = await channel.get(key)
+        except NotFound:
+            continue
+        if marker is None:  # not sent yet, or another caller has fetched it
+            if waited_s >= MARKER_TIMEOUT_S:
+                waited_s = 0.0
+                with suppress(PreconditionFailed):  # the marker has just arrived
+                    await channel.delete_queue(key, if_empty=True)
+                continue
+            await channel.sleep(MARKER_POLL_INTERVAL_S)
+            waited_s += MARKER_POLL_INTERVAL_S
+            continue
+        holder = _read_marker(marker.properties)
+        if holder.id == stale_holder:
+            # The marker is stale: before it arrived, its task finished and another task took the
+            # key.
+            await channel.ack(marker)
+            continue
+        await channel.nack(marker)
+        status = await _check_holder(channel, key, holder, idle_ms)
+        if status == "taken":
+            return holder
+        # The marker is stale, unless the key has changed hands just now.
+        stale_holder = holder.id if status == "other" else None
+
+
+def _read_marker(marker: Properties) -> KeyHolder:
+    headers = marker.headers or {}
+    place = None
+    if _QUEUE_HEADER in headers:
+        place = CallPlace(str(headers[_QUEUE_HEADER]), str(headers.get(_GROUP_HEADER)))
+    return KeyHolder(str(marker.correlation_id), place, _NO_RESULT_HEADER not in headers)
+
+
+async def _check_holder(
+    channel: OperationChannel, key: str, holder: KeyHolder, idle_ms: int
+) -> str:
+    """Return the status of `CheckedKey`. A broker without that request only compares the holder."""
+    if holder.place is not None and channel.capabilities.is_leveret:
+        with suppress(PreconditionFailed):  # the cluster is being upgraded
+            question = CheckKey(key, holder.id, holder.place.queue)
+            return (await channel.request(question, CheckedKey)).status
+    try:
+        is_holder = await declare_key_queue(channel, key, holder.id, idle_ms, check_only=True)
+    except NotFound:
+        return "free"
+    return "taken" if is_holder else "other"
+
+
+async def release_key(
+    channel: OperationChannel,
+    key: str,
+    id_: str,
+    idle_ms: int = KEY_IDLE_EXPIRY_MS,
+    *,
+    unless_marked: bool = False,
+) -> None:
+    """Release a key, unless another task holds it."""
+    if await declare_key_queue(channel, key, id_, idle_ms):
+        with suppress(PreconditionFailed):  # it has a marker
+            await channel.delete_queue(key, if_empty=unless_marked)
+
+
+async def remove_late_marker(
+    channel: OperationChannel, key: str, id_: str, kept_ttl_ms: int
+) -> None:
+    """Remove the markers that outlast the worker's. The caller's may come after its first one.
+
+    The last marker is never fetched, or the key would look abandoned if this process stalled.
+
+    kept_ttl_ms: the time to live of the worker's markers. They return when the channel closes.
+    """
+    with suppress(NotFound):
+        queue = await declare_key_queue(channel, key, id_, KEY_IDLE_EXPIRY_MS, check_only=True)
+        for _ in range(queue.message_count - 1 if queue else 0):
+            if (marker := await channel.get(key)) is None:
+                break
+            properties = marker.properties
+            if properties.correlation_id == id_ and properties.expiration != str(kept_ttl_ms):
+                await channel.ack(marker)
+
+
+async def declare_key_queue(
+    channel: OperationChannel, key: str, id_: str, idle_ms: int, *, check_only: bool = False
+) -> Queue | None:
+    """Declare a key's queue for the task `id_`, which acquires the key if it is free.
+
+    Return the queue, or None if another task holds the key.
+
+    check_only: raise NotFound if the key is free. Brokers without `x-compare` always return the
+        queue.
+    """
+    # The queue is the lock, and its dead-letter routing key names the task that holds the lock.
+    # Brokers refuse a declaration with a different routing key, so no other task can acquire it.
+    # That argument requires a dead-letter exchange. The one named here doesn't exist, so messages
+    # that expire in this queue are dropped.
+    arguments: Table = {
+        "x-queue-type": "classic",
+        "x-expires": idle_ms,
+        "x-dead-letter-exchange": KEY_QUEUE_PREFIX,
+        locks.OWNER_ARGUMENT: locks.owner_hash(id_),
+        **system_mark("lock"),
+        **({"x-compare": True} if check_only else {}),
+    }
+    try:
+        queue = await channel.declare_queue(key, passive=check_only, arguments=arguments)
+    except PreconditionFailed as error:
+        if error.differs and error.differs[0] != locks.OWNER_ARGUMENT:
+            raise
+        return None
+    queue.forget()
+    return queue
+
+
+def marker_batch(
+    key: str, id_: str, ttl_ms: int, place: CallPlace, *, has_result: bool = True
+) -> OutgoingBatch:
+    """Return the marker message, which records that a key's task has been sent, and where."""
+    headers: Table = {_QUEUE_HEADER: place.queue, _GROUP_HEADER: place.group}
+    if not has_result:
+        headers[_NO_RESULT_HEADER] = True
+    properties = Properties(
+        delivery_mode=2, expiration=str(ttl_ms), correlation_id=id_, headers=headers
+    )
+    return OutgoingBatch([OutgoingMessage("", key, properties, b"")])
+
+
+# Computing the key
+
+
+def check_key_option(
+    option: str, key_option: object, function: Callable[..., Any], name: str
+) -> None:
+    """Raise ImproperlyConfigured if `key_option` can't be used to compute the task's key."""
+    if key_option is None or isinstance(key_option, bool) or callable(key_option):
+        return
+    parameter_names = list(signature_of(function).parameters)
+    fields = [key_option] if isinstance(key_option, str) else key_option
+    if not isinstance(fields, list | tuple) or not set(fields) <= set(parameter_names):
+        raise ImproperlyConfigured(
+            f"the task {name} cannot use {option}={key_option!r}. Use True, a function, or a list "
+            f"of the task's arguments ({', '.join(parameter_names)})"
+        )
+
+
+def key_value(
+    key_option: Any, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> object:
+    """Return the value from which a call's key is computed.
+
+    key_option: True for all arguments, the names of some arguments, or a function.
+    """
+    if not key_option:
+        return None
+    if callable(key_option):
+        return key_option(*args, **kwargs)
+    bound = signature_of(function).bind(*args, **kwargs)
+    bound.apply_defaults()
+    for name, parameter in bound.signature.parameters.items():
+        if parameter.kind is parameter.VAR_POSITIONAL:  # the caller hasn't passed a tuple
+            bound.arguments[name] = list(bound.arguments[name])
+    if key_option is True:
+        return dict(bound.arguments)
+    if isinstance(key_option, str):
+        return bound.arguments[key_option]
+    return [bound.arguments[field] for field in key_option]
+
+
+def key_queue_name(prefix: str, task: str, value: object) -> str:
+    """Return the name of a key's queue. It includes the task's name, to help operators."""
+    text = _key_json(task, [task, value])
+    digest = sha256(text.encode()).hexdigest()[:_DIGEST_LENGTH]
+    return f"{prefix}{task[:_TASK_NAME_LENGTH_MAX]}.{digest}"
+
+
+def key_text(task: str, value: object, *, is_hidden: bool = False) -> str:
+    """Return a key as short text. The number 7 and the string "7" give the same text."""
+    text = _key_json(task, value).strip('"')
+    is_readable = len(text) <= KEY_TEXT_LENGTH_MAX and not is_hidden
+    return text if is_readable else sha256(text.encode()).hexdigest()
+
+
+def _key_json(task: str, value: object) -> str:
+    try:
+        return json.dumps(value, sort_keys=True, default=_stable_json_default)
+    except (TypeError, ValueError) as error:
+        raise ImproperlyConfigured(
+            f"cannot build a key from the arguments of the task {task} ({error}). With `unique`, "
+            "`limit_by`, `fair_by` or `ordered_by`, use only arguments that have plain values, "
+            "such as strings and numbers"
+        ) from None
+
+
+def _stable_json_default(value: object) -> object:
+    """Encode a non-JSON value for a key, in the same way in every process."""
+    if isinstance(value, set | frozenset):
+        return sorted(
+            json.dumps(one, sort_keys=True, default=_stable_json_default) for one in value
+        )
+    return json_default(value)

@@ -1,0 +1,159 @@
+"""A worker's table of attempts, and the revoked tasks."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from typing import Any, Final
+
+import trio
+
+from leveret.task_protocol.revocations import revocation_id, stamp_keys
+from leveret.task_protocol.work_reports import HANGING_TASK, RunningWork, WorkReport
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.sending.signature import as_list
+from leveret.tasks.stamps import are_revoked
+
+from .attempt import Attempt, Phase
+from .poison_tasks import CrashCounts
+
+REVOKED_IDS_MAX: Final = 50_000
+"""How many revoked IDs are remembered, and how many stamps. Beyond this, the oldest are dropped."""
+TERMINATED_MAX: Final = 1_000
+
+
+def parse_signal(written: object) -> int:
+    """Return the signal that is written as "SIGKILL", "kill" or 9, or else SIGTERM."""
+    name = str(written).strip().upper().removeprefix("SIG")
+    matches = (known for known in signal.Signals if name in {known.name[3:], str(known.value)})
+    return next(matches, signal.SIGTERM)
+
+
+class RequestTracker:
+    """A worker's attempts and the known revocations. Only its actor changes them."""
+
+    def __init__(self) -> None:
+        self._attempts: dict[str, dict[Attempt, None]] = {}
+        """By task ID, oldest first. Retries, and calls with a chosen ID, can share an ID."""
+        self._added: trio.Event | None = None
+        self.revoked: OrderedDict[str, float] = OrderedDict()
+        self.revoked_stamps: OrderedDict[str, None] = OrderedDict()
+        """The keys of the revoked stamps."""
+        self._terminated_stamps: deque[Mapping[str, Any]] = deque(maxlen=TERMINATED_MAX)
+        """For the reply to a broadcast, which comes after the announcement has ended the tasks."""
+        self.on_evicted: Callable[[str], None] = lambda _: None
+        """Gets each revoked ID or key for which there is no more room."""
+        self.crash_counts = CrashCounts()
+        self.received_counts: Counter[str] = Counter()
+        """The number of tasks received, by name."""
+
+    def add(self, attempt: Attempt) -> None:
+        """Record a delivery that the worker has accepted."""
+        self._attempts.setdefault(attempt.request.id, {})[attempt] = None
+        self.received_counts[attempt.request.task] += 1
+        if self._added is not None:
+            self._added.set()
+            self._added = None
+
+    async def wait_for_any(self) -> None:
+        """Wait for the next attempt, unless there are some."""
+        if not self._attempts:
+            if self._added is None:
+                self._added = trio.Event()
+            await self._added.wait()
+
+    def remove(self, attempt: Attempt) -> None:
+        """Forget an attempt that has ended."""
+        same_id = self._attempts[attempt.request.id]
+        del same_id[attempt]
+        if not same_id:
+            del self._attempts[attempt.request.id]
+
+    def __iter__(self) -> Iterator[Attempt]:
+        return chain.from_iterable(self._attempts.values())
+
+    @property
+    def id_count(self) -> int:
+        """The number of different task IDs among the attempts."""
+        return len(self._attempts)
+
+    @property
+    def scheduled(self) -> list[Attempt]:
+        """The attempts that wait for their ETA."""
+        return [one for one in self if one.phase is Phase.SCHEDULED]
+
+    @property
+    def reserved(self) -> list[Attempt]:
+        """The attempts that are due, but haven't started."""
+        return [one for one in self if one.phase is Phase.RESERVED]
+
+    @property
+    def active(self) -> list[Attempt]:
+        """The attempts that are running. Most attempts wait, so a cheap test comes first."""
+        started = [attempt for attempt in self if attempt.claim.started_at is not None]
+        return [attempt for attempt in started if attempt.phase is Phase.ACTIVE]
+
+    def running_work(self) -> Iterator[RunningWork]:
+        """Describe the running attempts."""
+        for one in self.active:
+            report = WorkReport(HANGING_TASK, one.queue, one.task.name, one.request.id)
+            yield RunningWork(one, report, one.claim.progress_count, str(one.request.group or ""))
+
+    def delivery_ids(self, id_: str) -> list[str]:
+        """Return the delivery IDs of the attempts with this task ID."""
+        return [one.delivery_id for one in self._attempts.get(id_, ())]
+
+    def find(self, id_: str) -> Attempt | None:
+        """Return the oldest attempt with this task ID that waits or runs."""
+        return next((one for one in self._attempts.get(id_, ()) if not one.claim.has_stopped), None)
+
+    def revoke(
+        self, ids: Iterable[str], *, terminate: bool = False, signum: int = signal.SIGTERM
+    ) -> list[Attempt]:
+        """Revoke tasks by ID, and return their attempts. `terminate` stops those that run."""
+        matching: list[Attempt] = []
+        for id_ in ids:
+            self.revoked[id_] = time.time()
+            self.revoked.move_to_end(id_)
+            matching += self._attempts.get(id_, ())
+        for attempt in matching:
+            attempt.revoke(terminate=terminate, signum=signum)
+        while len(self.revoked) > REVOKED_IDS_MAX:
+            self.on_evicted(self.revoked.popitem(last=False)[0])
+        return matching
+
+    def revoke_stamped(
+        self, stamps: Mapping[str, Any], *, terminate: bool = False, signum: int = signal.SIGTERM
+    ) -> list[Attempt]:
+        """Like `revoke`, for the tasks that have any of these stamps."""
+        wanted = {name: as_list(value) for name, value in stamps.items()}
+        known = self.revoked_stamps
+        for key in stamp_keys(wanted):
+            known[key] = None
+            known.move_to_end(key)
+        while len(known) > REVOKED_IDS_MAX:
+            self.on_evicted(known.popitem(last=False)[0])
+        matching = [one for one in self if are_revoked(one.request.stamps, wanted)]
+        for attempt in matching:
+            if terminate and attempt.phase is Phase.ACTIVE and attempt.terminate_signal is None:
+                self._terminated_stamps.append(attempt.request.stamps)
+            attempt.revoke(terminate=terminate, signum=signum)
+        return matching
+
+    def take_terminated_count(self, stamps: Mapping[str, Any]) -> int:
+        """Return how many running tasks were terminated by these stamps, and forget them."""
+        wanted = {name: as_list(value) for name, value in stamps.items()}
+        known = self._terminated_stamps
+        others = (own for own in known if not are_revoked(own, wanted))
+        self._terminated_stamps = deque(others, TERMINATED_MAX)
+        return len(known) - len(self._terminated_stamps)
+
+    def is_revoked(self, request: Request) -> bool:
+        """Return whether a task is revoked, by its ID or by a stamp."""
+        return revocation_id(request.id, request.headers) in self.revoked or (
+            bool(self.revoked_stamps and request.stamps)
+            and not self.revoked_stamps.keys().isdisjoint(stamp_keys(request.stamps))
+        )

@@ -1,0 +1,1 @@
+"""What a worker knows and keeps before a call starts: prefetch, duplicates and revocations."""

@@ -1,0 +1,72 @@
+"""Messages that wait in a worker, for example for their ETA or for room in a full queue.
+
+They don't block other messages, because the prefetch count grows by one for each. A worker that
+stops requeues them.
+"""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import NoReturn
+
+import trio
+
+from leveret.client import ClientError, ConnectionClosed
+from leveret.tasks.worker.attempts.decisions import RequeueMessage
+
+from .prefetch import AdaptivePrefetch
+
+
+class MustWait(RequeueMessage):
+    """Raised by a start condition whose call has to wait long, so that admission decides again."""
+
+    def __init__(self, wait_s: float) -> None:
+        self.wait_s = wait_s
+
+
+class HeldMessages:
+    """Tracks the messages that wait in a worker, and raises the prefetch count for each."""
+
+    def __init__(self, prefetch: AdaptivePrefetch) -> None:
+        self._prefetch = prefetch
+        self._is_closed = False
+        self._wait_scopes: set[trio.CancelScope] = set()
+
+    async def hold_for(self, seconds: float) -> None:
+        """Keep a message waiting in the worker for the given number of seconds.
+
+        Raises:
+            RequeueMessage: the worker is shutting down.
+        """
+        await self.hold_until(partial(trio.sleep, seconds))
+
+    async def requeue_after(self, error: ClientError, delay_s: float) -> NoReturn:
+        """Raise `RequeueMessage`. Unless the connection broke, wait first, or the error repeats."""
+        if not isinstance(error, ConnectionClosed):
+            await self.hold_for(delay_s)
+        raise RequeueMessage from error
+
+    async def hold_until(self, ready: Callable[[], Awaitable[None]]) -> None:
+        """Hold a message until `ready` returns.
+
+        Raises:
+            RequeueMessage: the worker is shutting down.
+        """
+        scope = trio.CancelScope()
+        self._wait_scopes.add(scope)
+        try:
+            with self._prefetch.room_for(1), scope:
+                if not self._is_closed:
+                    await ready()
+                    return
+        finally:
+            self._wait_scopes.remove(scope)
+        raise RequeueMessage
+
+    def requeue_all(self) -> None:
+        """Stop holding messages back, so that they return to their queues.
+
+        Every call that is holding a message raises `RequeueMessage`, and so does every later call.
+        """
+        self._is_closed = True
+        for scope in self._wait_scopes:
+            scope.cancel()

@@ -1,0 +1,148 @@
+"""Publishes messages in the name of a call's owner, and waits while their queues refuse them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
+
+from leveret.client import (
+    ClientError,
+    MessageTooLarge,
+    OwnershipLost,
+    PublishRefused,
+)
+from leveret.common.backoff import Backoff
+from leveret.task_protocol.histories.names import is_history_queue
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks.protocol import message
+from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage, is_call
+from leveret.tasks.sending.message_builder import sent_events
+from leveret.tasks.worker.attempts.attempt import ReceivedCall
+from leveret.tasks.worker.intake.held_messages import HeldMessages
+from leveret.tasks.worker.ownership.owner import TaskOwnership
+
+from .brief_results import cut_results
+
+if TYPE_CHECKING:
+    from leveret.tasks.app import App
+    from leveret.tasks.transport.async_transport import AsyncTransport
+    from leveret.tasks.worker.pools.task_context import AttemptContext
+
+RETRY_DELAY_S: Final = 0.1
+RETRY_DELAY_MAX_S: Final = 30.0
+"""The upper limit of the delay before a refused publish is retried."""
+REPLY_RETRY_TIMEOUT_S: Final = 60.0
+"""The timeout for publishing a result to a caller's own queue. Retries end after it, because that
+queue may have been lost with its node."""
+
+OnUnsendable = Callable[[OutgoingBatch, OutgoingMessage, ClientError], Awaitable[None]]
+"""Gets the rest of a batch, and a call that the broker will never accept. It may add messages."""
+
+log = logging.getLogger("leveret.tasks.worker")
+
+
+class CallPublisher:
+    """Sends the states, results and follow-ups of calls."""
+
+    def __init__(
+        self,
+        app: App,
+        transport: AsyncTransport,
+        held_messages: HeldMessages,
+        ownership: TaskOwnership,
+    ) -> None:
+        self._app = app
+        self._transport = transport
+        self._held_messages = held_messages
+        self._ownership = ownership
+
+    async def send_states(self, call: ReceivedCall, messages: list[OutgoingMessage]) -> None:
+        """Publish intermediate states. Other failures are only logged, so that the task continues.
+
+        Raises:
+            OwnershipLost: another worker has taken over.
+        """
+        batch = OutgoingBatch(messages)
+        try:
+            await self._transport.send(batch, owner=self._ownership.claim_for(call))
+        except OwnershipLost:
+            raise
+        except Exception as error:  # noqa: BLE001 - the task's result is still reported
+            log.warning("could not report a state of task %s: %s", call.request.id, error)
+
+    async def send_follow_ups(
+        self, call: ReceivedCall, batch: OutgoingBatch, on_unsendable: OnUnsendable | None = None
+    ) -> None:
+        """Send follow-up messages, with their `task-sent` events."""
+        if call.request.delivery_info["redelivered"]:  # an earlier run may have sent them already
+            _mark_as_resent(batch)
+        batch.messages += sent_events(self._app, batch.messages)
+        await self.send(call, batch, call.context, on_unsendable)
+
+    async def send(
+        self,
+        call: ReceivedCall,
+        batch: OutgoingBatch,
+        context: AttemptContext | None = None,
+        on_unsendable: OnUnsendable | None = None,
+    ) -> None:
+        """Send a batch, and retry only the refused messages, with backoff.
+
+        context: has a paused task, which may end if the batch must wait.
+
+        Raises:
+            ClientError: publishing failed for another reason.
+            RequeueMessage: the worker began to shut down first.
+        """
+        delays = Backoff(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
+        waited_s = 0.0
+        while True:
+            unsent = batch.messages  # an error leaves only one chunk in the batch
+            try:
+                await self._transport.send(batch, owner=self._ownership.claim_for(call))
+            except PublishRefused as error:
+                destination = ", ".join(sorted({one.routing_key for one in batch.messages}))
+                log.warning(
+                    "could not send a task's result or follow-up tasks to the queue %s; trying "
+                    "again. Reason: %s",
+                    destination,
+                    error,
+                )
+            except ClientError as error:
+                culprit = batch.unsendable
+                if on_unsendable and culprit is not None and is_call(culprit):
+                    batch.messages = [outgoing for outgoing in unsent if outgoing is not culprit]
+                    await on_unsendable(batch, culprit, error)
+                elif isinstance(error, MessageTooLarge) and (briefer := cut_results(unsent)):
+                    batch.messages = briefer
+                else:
+                    raise
+                _mark_as_resent(batch)
+                continue
+            else:
+                return
+            if context is not None:
+                context.close()  # a full queue may need the task's slot to drain
+            wait_s = delays.next()
+            await self._held_messages.hold_for(wait_s)
+            waited_s += wait_s
+            if waited_s > REPLY_RETRY_TIMEOUT_S:
+                batch.messages = [one for one in batch.messages if not _is_reply_queue_result(one)]
+
+
+def _mark_as_resent(batch: OutgoingBatch) -> None:
+    for outgoing in batch.messages:
+        headers = outgoing.properties.headers
+        if headers is not None and "task" in headers:
+            headers[message.RESENT_HEADER] = True
+
+
+def _is_reply_queue_result(outgoing: OutgoingMessage) -> bool:
+    """Return whether a message is a result that goes to a caller's own reply queue.
+
+    Results for the result stream or a workflow history don't count.
+    """
+    destination = outgoing.routing_key
+    is_kept = destination == RESULT_STREAM or is_history_queue(destination)
+    return not is_kept and not is_call(outgoing)

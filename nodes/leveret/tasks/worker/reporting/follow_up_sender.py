@@ -1,0 +1,148 @@
+"""Prepares and sends what follows an ended call. `follow_ups.py` builds the messages."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks import states
+from leveret.tasks.exceptions import ChordError, Retry
+from leveret.tasks.execution import follow_ups
+from leveret.tasks.execution.runner import (
+    TaskResult,
+)
+from leveret.tasks.protocol import message, serialization
+from leveret.tasks.protocol.batch import OutgoingBatch, refresh_delays
+from leveret.tasks.protocol.operations import OperationChannel
+from leveret.tasks.results.cache import decoded_result
+from leveret.tasks.sending.chord_queue import (
+    TASK_ID_HEADER,
+    ChordQueue,
+    CompleteHeader,
+    make_part,
+)
+from leveret.tasks.sending.signature import signature
+from leveret.tasks.support.public_data import printable
+from leveret.tasks.worker.attempts.attempt import ReceivedCall
+from leveret.tasks.worker.intake.delays import limit_blocking_delay
+from leveret.tasks.worker.ownership.owner import TaskOwnership
+
+from .call_publisher import CallPublisher
+from .failure_follow_ups import FailurePropagator
+from .publication import FollowUps
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from leveret.tasks.app import App
+    from leveret.tasks.protocol.message import Request
+    from leveret.tasks.transport.async_transport import AsyncTransport
+
+
+class FollowUpSender:
+    """Sends successors and retries itself, and leaves failures to the `FailurePropagator`."""
+
+    def __init__(
+        self,
+        app: App,
+        transport: AsyncTransport,
+        publisher: CallPublisher,
+        ownership: TaskOwnership,
+        is_revoked: Callable[[Request], Awaitable[bool]],
+    ) -> None:
+        self._app = app
+        self._transport = transport
+        self._publisher = publisher
+        self._ownership = ownership
+        self._failures = FailurePropagator(app, transport, publisher, ownership, is_revoked)
+
+    async def prepare(
+        self, call: ReceivedCall, result: TaskResult, kind: FollowUps
+    ) -> OutgoingBatch:
+        """Call a task's errbacks, settle its part of a chord, and return what remains to send."""
+        match kind:
+            case FollowUps.SUCCESSORS:
+                return await self._prepare_successors(call, result)
+            case FollowUps.NEXT_ATTEMPT:
+                await self._send_earlier_retries(call)
+                return self._next_attempt(call.request, result.value)
+            case FollowUps.FAILURE:
+                return await self._failures.prepare(call, result)
+            case FollowUps.NONE:
+                return OutgoingBatch()
+
+    async def send(self, call: ReceivedCall, batch: OutgoingBatch, kind: FollowUps) -> None:
+        """Send what `prepare` has returned."""
+        if not (batch.messages or batch.queues):
+            return
+        if kind is FollowUps.FAILURE:
+            await self._failures.send(call, batch)
+        else:
+            await self._publisher.send_follow_ups(call, batch)
+
+    async def _prepare_successors(self, call: ReceivedCall, result: TaskResult) -> OutgoingBatch:
+        request = call.request
+        batch = OutgoingBatch()
+        if request.callbacks or request.chain or request.added_to_chord:
+            batch = await call.build(self._app, follow_ups.build_successors, result)
+        if request.chord is not None and not (request.chain or request.added_to_chord):
+            await self._submit_chord_part(call, result)
+        return batch
+
+    async def _send_earlier_retries(self, call: ReceivedCall) -> None:
+        """Send these before the last one, whose result makes workers skip this attempt."""
+        if not (retries := call.request.earlier_retries):
+            return
+        batch = OutgoingBatch()
+        for retry in retries:
+            batch.messages += self._next_attempt(call.request, retry).messages
+        for outgoing in batch.messages:
+            (outgoing.properties.headers or {})[message.BRANCH_HEADER] = new_id()
+        await self._publisher.send_follow_ups(call, batch)
+
+    async def _submit_chord_part(self, call: ReceivedCall, result: TaskResult) -> None:
+        """Submit a header task's value to its chord. If it is the last one, send the body."""
+        request = call.request
+        assert request.chord is not None
+        value = result.value
+        encoded = serialization.encode(value, self._app.conf.result_serializer)
+        part = make_part(request, *encoded, type_headers=serialization.type_headers(value, encoded))
+        fail_body = partial(self._failures.fail_chord_body, OutgoingBatch(), call)
+        body = request.chord
+        await ChordQueue(self._transport, str(request.group)).submit(
+            OperationChannel(self._transport.channel, self._ownership.claim_for(call)),
+            part,
+            body,
+            partial(self._send_chord_body, call, result),
+            lambda reason: fail_body(signature(body, app=self._app), ChordError(reason), []),
+        )
+
+    async def _send_chord_body(
+        self, call: ReceivedCall, result: TaskResult, header: CompleteHeader
+    ) -> None:
+        request = call.request
+        if (failed := header.failed_part) is not None:  # it has run on a Celery worker
+            value = follow_ups.decode_part(self._app, failed)
+            meta = TaskMeta(failed.headers[TASK_ID_HEADER], states.FAILURE, value)
+            error = ChordError(
+                f"Dependency {meta.task_id} raised {printable(decoded_result(meta))!r}"
+            )
+            body = signature(request.chord, app=self._app)
+            await self._failures.fail_chord_body(OutgoingBatch(), call, body, error, [])
+            return
+        batch = await call.build(self._app, partial(follow_ups.build_chord_body, header), result)
+        await self._publisher.send_follow_ups(call, batch)
+
+    def _next_attempt(self, request: Request, predicate: Retry) -> OutgoingBatch:
+        batch: OutgoingBatch = predicate.batch or request.run_in_saved_context(
+            follow_ups.next_attempt_batch, self._app, request, predicate
+        )
+        refresh_delays(batch.messages)
+        received = request.properties.get("application_headers") or {}
+        for outgoing in batch.messages:
+            limit_blocking_delay(headers := outgoing.properties.headers or {})
+            if message.CALLED_AT_HEADER in received:
+                headers[message.CALLED_AT_HEADER] = received[message.CALLED_AT_HEADER]
+        return batch

@@ -1,0 +1,155 @@
+"""Stores the states that a running task reports: in their order, and before its result."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from leveret.client import OwnershipLost
+from leveret.task_protocol.calls import truncated_repr
+from leveret.tasks import states
+from leveret.tasks.exceptions import TaskRevokedError
+from leveret.tasks.protocol.batch import OutgoingMessage
+from leveret.tasks.protocol.message import CustomEvent
+from leveret.tasks.protocol.stored_errors import exception_to_dict
+from leveret.tasks.worker.attempts.attempt import Attempt
+from leveret.tasks.worker.attempts.mailbox import TakenOver
+from leveret.tasks.workflows.progress import step_reports
+
+from .call_publisher import CallPublisher
+from .events import REASON_TERMINATED
+from .state_messages import state_messages
+
+if TYPE_CHECKING:
+    from leveret.tasks.worker.worker_state import WorkerState
+
+UNSENT_STATES_MAX: Final = 10_000
+"""If a task is this many states ahead of the broker, its oldest unsent states are dropped."""
+PROGRESS_FIELDS_MAX: Final = 8
+"""The maximum number of keys from `update_state` metadata to include in a progress event."""
+
+
+class ProgressReporter:
+    """Sends the intermediate states and custom events of one attempt."""
+
+    def __init__(
+        self,
+        attempt: Attempt,
+        publisher: CallPublisher,
+        worker: WorkerState,
+        nursery: trio.Nursery,
+        trio_token: trio.lowlevel.TrioToken,
+    ) -> None:
+        self._attempt = attempt
+        self._publisher = publisher
+        self._worker = worker
+        self._nursery = nursery
+        self._trio_token = trio_token
+        self._unsent: deque[OutgoingMessage] = deque(maxlen=UNSENT_STATES_MAX)
+        self._sent: trio.Event | None = None
+        """While states are being sent: the event that all are sent."""
+        self._is_closed = False
+
+    def report(self, state: str, meta: Any) -> None:
+        """Send a state soon. Any thread may call this.
+
+        Raises:
+            TypeError, ValueError: `meta` can't be serialized.
+        """
+        request = self._attempt.request
+        self._attempt.claim.record_progress()
+        if isinstance(meta, CustomEvent):
+            self._call_in_loop(self._worker.events.add_event, meta.type, request, meta.fields)
+            return
+        if self._is_closed:  # the task was abandoned, and its result must stay the last state
+            return
+        if not state:  # from `retry` or `replace`, in case the task's process is killed
+            request.add_next_attempt(meta)
+            return
+        if state in states.EXCEPTION_STATES and isinstance(meta, BaseException):
+            meta = exception_to_dict(meta)
+        # Serialize it now, because the task may change it later.
+        messages = self._messages(state, meta, is_explicit=state != states.STARTED)
+        if state in states.PROPAGATE_STATES:
+            # Only the first final state is kept, so this one would hide the task's real result.
+            self._attempt.reported_failure = state, meta
+            return
+        if state == states.SUCCESS and not self._attempt.claim.commit(has_ended=False):
+            return
+        request.direct_reply_to = None  # a direct reply could overtake this state
+        self._unsent.extend(messages)
+        self._call_in_loop(self._send_soon)
+        if state != states.STARTED and self._worker.events.task_events_enabled:
+            add_event = partial(
+                self._worker.events.add_task_event, state=state, meta=_summarize(meta)
+            )
+            self._call_in_loop(add_event, "progress", request)
+
+    def report_revoked(self, *, is_terminated: bool) -> None:
+        """Store REVOKED as the last state, while the function still runs.
+
+        It doesn't end the attempt: if this worker dies, the next one must fail the chain or chord.
+        """
+        error = exception_to_dict(
+            TaskRevokedError(REASON_TERMINATED if is_terminated else "revoked")
+        )
+        with suppress(Exception):  # a serializer may raise anything; a node stores the state then
+            self._unsent += self._messages(states.REVOKED, error, is_explicit=False)
+        self._send_soon()
+        self._is_closed = True
+        if self._sent is None:
+            self._attempt.on_end_stored()
+
+    def _messages(self, state: str, meta: object, *, is_explicit: bool) -> list[OutgoingMessage]:
+        app = self._worker.app
+        request = self._attempt.request
+        task = self._attempt.task
+        stored = state_messages(app, request, task, state, meta, is_explicit=is_explicit)
+        return stored + step_reports(app, request, state, meta)
+
+    def _call_in_loop(self, function: Callable[..., object], *args: object) -> None:
+        with suppress(trio.RunFinishedError):  # the task was abandoned
+            self._trio_token.run_sync_soon(function, *args)
+
+    def _send_soon(self) -> None:
+        if self._unsent and self._sent is None and not self._is_closed:
+            self._sent = trio.Event()
+            with suppress(RuntimeError):  # the worker is being cancelled
+                self._nursery.start_soon(self._send, self._sent)
+
+    async def _send(self, sent: trio.Event) -> None:
+        while (unsent := self._unsent) and not self._attempt.is_taken_over:
+            messages = [unsent.popleft() for _ in range(len(unsent))]
+            try:
+                await self._publisher.send_states(self._attempt, messages)
+            except OwnershipLost:
+                self._worker.tell(TakenOver(self._attempt))
+        self._sent = None
+        sent.set()
+        if self._attempt.claim.is_revoked and self._is_closed:
+            self._attempt.on_end_stored()
+
+    async def flush(self, *, close: bool = False) -> None:
+        """Wait until the broker has the states that the task has reported.
+
+        close: drop all later states.
+        """
+        if self._unsent:
+            self._send_soon()
+        self._is_closed |= close
+        if self._sent is not None:
+            await self._sent.wait()
+
+
+def _summarize(meta: object) -> dict[str, Any]:
+    """Shorten a task's progress metadata for a monitoring event."""
+    items = list(meta.items())[:PROGRESS_FIELDS_MAX] if isinstance(meta, dict) else [("info", meta)]
+    return {
+        str(key): value if isinstance(value, int | float) else truncated_repr(value, 64)
+        for key, value in items
+    }

@@ -1,0 +1,100 @@
+"""The table of task options, and its warnings."""
+
+import inspect
+
+import pytest
+
+from leveret.tasks import Task
+from leveret.tasks.config import dialects, task_options
+from leveret.tasks.config.settings import SETTINGS
+from leveret.tasks.config.task_options import TASK_OPTIONS, resolve_option
+from leveret.tasks.execution.runnable import RunnableTask
+
+
+@pytest.fixture(autouse=True)
+def _no_earlier_warnings():
+    task_options._warn_once.cache_clear()
+
+
+def feed():
+    pass
+
+
+def test_the_table_has_all_options_of_a_task_and_only_real_settings():
+    attributes = {
+        name
+        for name, annotation in inspect.get_annotations(RunnableTask).items()
+        if not name.startswith("_") and "ClassVar" not in annotation
+    }
+
+    assert {"run"} == attributes, "declare an option in TaskOptions"
+    assert {None} == {one.setting for one in TASK_OPTIONS.values()} - SETTINGS.keys()
+    assert set(task_options._OTHER_NAMES.values()) <= TASK_OPTIONS.keys()
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "advice"),
+    [
+        ("uniqe", True, "did you mean 'unique'"),
+        ("order_by", "id", "did you mean 'ordered_by'"),
+        ("retries", 3, "did you mean 'max_retries'"),
+        ("retry", 3, "did you mean 'max_retries'"),
+        ("queue_name", "slow", "did you mean 'queue'"),
+        ("task_time_limit", 3, "did you mean 'time_limit'"),
+        ("autoretry_for", OSError, "should be a tuple"),
+        ("acks_late", "false", "should be True or False"),
+        ("pool", "process", "should be 'threads' or 'processes'"),
+    ],
+)
+def test_a_mistaken_option_warns_and_is_still_set(app, caplog, option, value, advice):
+    task = app.task(**{option: value})(feed)
+
+    [warning] = caplog.messages
+    assert advice in warning
+    assert value == getattr(task, option)
+
+
+def test_custom_options_cause_no_warning(app, caplog):
+    class Timed(Task):
+        timeout = None
+
+    app.task(base=Timed, timeout=3, team="hares", once={}, lazy=False, max_retries=None)(feed)
+
+    assert [] == caplog.messages
+
+
+def test_a_misspelt_annotation_warns(app, caplog):
+    app.conf.task_annotations = {"feed": {"ratelimit": "1/s"}}
+
+    app.task(name="feed")(feed)
+
+    assert "did you mean 'rate_limit'" in caplog.text
+
+
+def test_a_late_setting_applies_unless_the_task_has_a_value(app):
+    task = app.task(ignore_result=False, time_limit=0)(feed)
+
+    app.conf.update(task_ignore_result=True, task_track_started=True, task_time_limit=5)
+
+    names = "ignore_result", "track_started", "time_limit"
+    assert [False, True, 5] == [resolve_option(task, name, app.conf) for name in names]
+
+
+def test_options_next_to_the_function_warn(app, caplog):
+    app.task(feed, queue="slow")
+
+    assert "Write app.task(queue=...)(feed)" in caplog.text
+
+
+def test_options_passed_with_the_function_apply_when_running_as_celery(app, monkeypatch):
+    monkeypatch.setattr(dialects, "current", dialects.CELERY)
+
+    def pour():
+        pass
+
+    task = app.task(pour, name="water", queue="slow", shared=False)
+
+    assert (task.name, task.queue) == ("water", "slow")
+    former_name = f"{__name__}.pour"
+    assert app.tasks[former_name] is app.tasks.find(former_name) is task
+    assert former_name not in app.tasks.names()

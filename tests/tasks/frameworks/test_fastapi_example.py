@@ -1,0 +1,150 @@
+"""The examples of the FastAPI guide work. Only the database is a fake."""
+
+import asyncio
+import json
+import socket
+import sys
+import threading
+from contextlib import ExitStack
+from decimal import Decimal
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+from uuid import UUID
+
+import pytest
+
+from leveret.tasks.support import current
+from leveret.testing import blocking
+from tests.support.browser import Visitor, needs_browser, open_browser
+from tests.support.waiting import WITHIN_S
+
+DOCS = Path(__file__).parents[3] / "docs"
+EXAMPLE = DOCS / "examples/fastapi"
+ID = UUID(int=1)
+ORDER = {"id": str(ID), "price": "1.50", "quantity": 2}
+
+
+async def request(api, state, method, path, body=None):
+    """Call an ASGI app, and return the status and the JSON of its response."""
+    headers = [(b"content-type", b"application/json")]
+    scope = {"type": "http", "method": method, "path": path, "query_string": b"", "state": state}
+    receive = AsyncMock(return_value={"type": "http.request", "body": json.dumps(body).encode()})
+    send = AsyncMock()
+    await api({**scope, "headers": headers}, receive, send)
+    start, content = (call.args[0] for call in send.call_args_list)
+    return start["status"], json.loads(content["body"])
+
+
+@pytest.fixture
+def pool(monkeypatch):
+    pytest.importorskip("fastapi")
+    pool = AsyncMock()
+    asyncpg = SimpleNamespace(Pool=object, create_pool=AsyncMock(return_value=pool))
+    monkeypatch.setitem(sys.modules, "asyncpg", asyncpg)
+    monkeypatch.setattr(current, "_apps", [])
+    monkeypatch.syspath_prepend(EXAMPLE)
+    yield pool
+    for module in ("shop", "service", "exports"):
+        sys.modules.pop(module, None)
+
+
+def start_worker(stack, module="shop"):
+    """Run a worker with a copy of the module, as another process would."""
+    controller = import_module(module).app.WorkController(heartbeats=False)
+    del sys.modules[module]
+    thread = threading.Thread(target=controller.start)
+    thread.start()
+    stack.callback(thread.join)
+    stack.callback(controller.stop)
+    controller.ready.result(WITHIN_S)
+
+
+def test_the_service_works_and_answers_503_without_a_broker(pool, monkeypatch):
+    async def main(service, stack):
+        async with service["lifespan"](service["api"]) as state:
+
+            async def once(*call):
+                return await request(service["api"], state, *call)
+
+            async def post(*call):
+                while (answer := await once("POST", *call))[0] in {503, 504}:
+                    pass  # the machine is busy
+                return answer
+
+            assert (202, None) == await post("/views", {"product": "hay"})
+            while "hay" not in (await once("GET", "/views"))[1]:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            assert (200, {"order_id": str(ID), "total": "3.00"}) == await post("/orders", ORDER)
+            assert (ID, Decimal(3)) == pool.execute.call_args.args[1:]
+            assert 404 == (await post(f"/orders/{ID}/payment"))[0]
+            assert 202 == (await post(f"/orders/{ID}/shipment"))[0]
+            assert 202 == (await post(f"/orders/{ID}/payment"))[0]
+            assert "shipped" == await service["ship"].run(str(ID))
+
+            await asyncio.to_thread(stack.close)
+            pool.close.assert_awaited_once()
+            answers = await asyncio.gather(
+                once("POST", "/views", {"product": "hay"}),
+                once("POST", "/orders", ORDER),
+                once("POST", f"/orders/{ID}/shipment"),
+                once("POST", f"/orders/{ID}/payment"),
+                once("GET", "/views"),
+            )
+            assert [503, 503, 503, 503, 200] == [status for status, _ in answers]
+
+    with ExitStack() as stack:
+        monkeypatch.setenv("AMQP_URL", stack.enter_context(blocking.broker()).url)
+        start_worker(stack)
+        service = vars(import_module("service"))
+        asyncio.run(asyncio.wait_for(main(service, stack), WITHIN_S))
+
+
+def serve(stack, api):
+    """Run an ASGI app in a thread, and return its URL."""
+    uvicorn = pytest.importorskip("uvicorn")
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    server = uvicorn.Server(uvicorn.Config(api, log_config=None, loop="asyncio", ws="none"))
+    thread = threading.Thread(target=server.run, args=([listener],))
+    thread.start()
+    stack.callback(thread.join)
+    stack.callback(setattr, server, "should_exit", True)
+    return f"http://127.0.0.1:{listener.getsockname()[1]}/"
+
+
+@pytest.mark.slow
+@needs_browser
+def test_the_progress_bar_and_the_cancel_button_outlast_a_node(pool, monkeypatch, tmp_path):
+    def see_progress():
+        bar = visitor.find("//progress")
+        before = bar.get_property("value")
+        visitor.until(lambda: bar.get_property("value") > before, "more progress")
+
+    with ExitStack() as stack:
+        nodes = stack.enter_context(blocking.cluster(3))
+        monkeypatch.setenv("AMQP_URL", ";".join(nodes.urls))
+        start_worker(stack, "exports")
+        url = serve(stack, import_module("exports").api)
+        visitor = Visitor(stack.enter_context(open_browser(tmp_path)), url)
+        visitor.driver.get(url)
+
+        visitor.fill(pages="5000")
+        visitor.click("Export")
+        see_progress()
+        nodes.kill(1)
+        see_progress()
+        visitor.driver.refresh()
+        visitor.see("of 5000")
+        visitor.click("Cancel")
+        visitor.see("REVOKED")
+
+        visitor.fill(pages="1")
+        visitor.click("Export")
+        visitor.see("SUCCESS")
+
+
+@pytest.mark.parametrize("file", ["shop.py", "service.py", "exports.py", "exports.html"])
+def test_the_guide_shows_the_whole_example(file):
+    guide = (DOCS / "guides/fastapi.md").read_text(encoding="utf-8")
+    assert (EXAMPLE / file).read_text(encoding="utf-8") in guide

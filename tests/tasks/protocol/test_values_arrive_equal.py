@@ -1,0 +1,434 @@
+"""A typed value keeps its meaning, or is refused: in tasks, results, messages and workflows."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import sys
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from enum import Enum
+from types import SimpleNamespace
+from typing import Any, Generic, TypeVar
+
+import pydantic
+import pytest
+import trio
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from leveret.client import JSON, MSGPACK, Consumer, Properties
+from leveret.client.payloads import encode_payload
+from leveret.client.type_tags import TYPES_HEADER, Tag, ValueChanged, write_header
+from leveret.client.typed_values import as_json, convert
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks import App, chord, group, signature
+from leveret.tasks.protocol import message, serialization
+from leveret.tasks.results.cache import state_message
+from leveret.tasks.sending.outbox.rows import deserialize_call, serialize_call
+from leveret.tasks.worker.reporting.direct_reply import _reply_properties
+from tests.support.generated_types import annotated_values, snapshot
+from tests.support.loose_values import loose_values
+from tests.support.tasks.values import Charge, Event, Refund
+
+T = TypeVar("T")
+ACCEPT = serialization.content_types(["json", "msgpack"])
+REFUSALS = (TypeError, ValueError)
+
+
+def echo_task(annotation, serializer="json"):
+    def echo(value):
+        return value
+
+    echo.__annotations__ = {"value": annotation, "return": annotation}
+    app = App("farm", backend="rpc://", set_as_current=False)
+    app.conf.update(task_serializer=serializer, accept_content=["json", "msgpack"])
+    return app.task(name="echo")(echo)
+
+
+def receive_call(task, *args):
+    sent = task.app._sender.message_for(task.s(*args).set(task_id="1"), chain=())
+    return message.decode(sent.properties, sent.body, ACCEPT)
+
+
+def as_argument(annotation, value, serializer):
+    task = echo_task(annotation, serializer)
+    return task._convert_arguments(receive_call(task, value).args, {})[0][0]
+
+
+def after_retry_in_a_process(annotation, value, serializer):
+    task = echo_task(annotation, serializer)
+    args = pickle.loads(pickle.dumps(receive_call(task, value).args))
+    return task._convert_arguments(receive_call(task, *args).args, {})[0][0]
+
+
+def through_builtin_task(annotation, value, serializer):
+    accumulate = echo_task(Any, serializer).app.tasks["celery.accumulate"]
+    passed_on = accumulate._bind(*receive_call(accumulate, value).args, index=0)()
+    return as_argument(annotation, passed_on, serializer)
+
+
+def in_signature_argument(annotation, value, serializer):
+    callback = as_argument(Any, echo_task(annotation).s(value), serializer)
+    return as_argument(annotation, signature(callback).clone().args[0], serializer)
+
+
+def as_direct_reply(annotation, value, serializer):
+    return as_result(annotation, value, serializer, _reply_properties)
+
+
+def as_result(annotation, value, serializer, select=lambda properties: properties):
+    task = echo_task(annotation, serializer)
+    sent = state_message(TaskMeta("1", "SUCCESS", value), "results", "1", serializer)
+    task.app._results.take_reply(delivery(select(sent.properties), sent.body))
+    return task.AsyncResult("1").get()
+
+
+def as_message(annotation, value, serializer):
+    content_type = (JSON if serializer == "json" else MSGPACK).content_type
+    body, properties = encode_payload({"it": value}, Properties(content_type=content_type))
+    return consume(dict[str, annotation], properties, body)["it"]
+
+
+def delivery(properties, body):
+    return SimpleNamespace(properties=properties, headers=properties.headers or {}, body=body)
+
+
+def consume(annotation, properties, body):
+    async def handle(value, _): ...
+
+    handle.__annotations__ = {"value": annotation}
+    return Consumer(None, "queue", handle)._decode(delivery(properties, body))
+
+
+def check(way, case, serializer):
+    annotation, value, is_fragile = case
+    try:
+        arrived = way(annotation, value, serializer)
+    except REFUSALS:
+        if not is_fragile:
+            raise
+    else:
+        is_retyped = is_fragile and as_json(value) == as_json(arrived) and "**" not in repr(value)
+        assert is_retyped or snapshot(value) == snapshot(arrived)
+
+
+WAYS = [as_argument, after_retry_in_a_process, as_result, as_message]
+WAYS += [through_builtin_task, in_signature_argument, as_direct_reply]
+SERIALIZERS = st.sampled_from(["json", "msgpack"])
+
+
+@settings(max_examples=100)
+@given(annotated_values(), SERIALIZERS)
+def test_a_generated_value_arrives_equal_or_is_refused(case, serializer):
+    for way in WAYS:
+        check(way, case, serializer)
+
+
+@pytest.mark.soak
+@settings(max_examples=1500, derandomize=False)
+@given(annotated_values(), SERIALIZERS)
+def test_many_more_generated_values_arrive_equal_or_are_refused(case, serializer):
+    for way in WAYS:
+        check(way, case, serializer)
+
+
+@dataclass
+class LateRefund(Refund):
+    days: int
+
+
+class User(pydantic.BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+class Revealed(Login):
+    @pydantic.field_serializer("password", when_used="json")
+    def _reveal(self, password):
+        return password.get_secret_value()
+
+
+class Tags(pydantic.BaseModel):
+    names: list[str]
+    _lock: object = pydantic.PrivateAttr(default_factory=object)
+    _note: str = ""
+
+    @pydantic.field_serializer("names")
+    def _join(self, names):
+        return ",".join(names)
+
+    @pydantic.field_validator("names", mode="before")
+    @classmethod
+    def _split(cls, text):
+        return text.split(",")
+
+
+@dataclass
+class Envelope(Generic[T]):
+    content: T
+    details: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass
+class Parcel:
+    details: dict
+
+
+@dataclass
+class WithTax:
+    cents: int
+
+    def __post_init__(self):
+        self.cents += 19
+
+
+class Paper(Enum):
+    A4 = (210, 297)
+    ROLL = 0.5
+    UNKNOWN = None
+
+
+NOON = datetime(2030, 1, 2, 12, tzinfo=UTC)
+
+
+class Cart(pydantic.BaseModel):
+    items: list[str] = []
+    coupons: list[str] = pydantic.Field([], min_length=1)  # pydantic doesn't check a default
+
+
+class Draft(pydantic.BaseModel):
+    note: str | None = pydantic.Field(None, exclude=True)
+
+
+def filled_cart():
+    cart = Cart()
+    cart.items.append("hay")
+    return cart
+
+
+def noted():
+    tags = Tags(names="a")
+    tags._note = "b"
+    return tags
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Event, Refund(500)),
+        (Event, LateRefund(500, 3)),
+        (User, User(name="Ann")),
+        (dict[int, Event], {1: Refund(1)}),
+        (list[Paper], list(Paper)),
+        (Cart, filled_cart()),
+        (list[Draft], [Draft(), Draft(note=None)]),
+        (Login, Revealed(password="hay")),
+        (Tags, Tags(names="a,b")),
+        (Envelope[Event], Envelope(Refund(1), {"at": NOON, "pair": (1, 2)})),
+        (pydantic.RootModel[list[Event]], pydantic.RootModel[list[Event]]([Refund(1)])),
+        (list[Event], [Refund(n) if n % 3 else Charge(n) for n in range(300)]),
+    ],
+)
+def test_these_values_arrive_equal(way, annotation, value):
+    for serializer in ("json", "msgpack"):
+        assert snapshot(value) == snapshot(way(annotation, value, serializer))
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    ("value", "reason"),
+    [
+        (Login(password="hay"), "password is a secret"),
+        (WithTax(100), "cents gets another value"),
+        (Draft(note="hay"), "note becomes NoneType"),
+        (Parcel({"login": [Login(password="hay")]}), "a secret"),
+    ],
+)
+def test_these_values_are_refused_with_the_reason(way, value, reason):
+    with pytest.raises(ValueChanged, match=reason) as caught:
+        way(type(value), value, "json")
+    assert "hay" not in str(caught.value)
+
+
+def test_a_change_of_type_warns_once(caplog):
+    @dataclass
+    class Fee:
+        cents: int
+
+    assert [Charge(1)] * 3 == [as_argument(Charge, Fee(1), "json") for _ in range(3)]
+    assert 1 == caplog.text.count("value becomes Charge instead of Fee")
+
+
+def test_a_private_attribute_stays_behind():
+    assert ["a"] == as_argument(Tags, noted(), "json").names
+
+
+def test_a_result_that_does_not_fit_its_own_class_stays_plain():
+    assert {"cents": None} == as_result(Charge, Charge(None), "json")
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+@pytest.mark.parametrize("way", [as_argument, as_result, as_message])
+def test_loosely_annotated_values_arrive_as_they_did_without_tags(way):
+    accepted = 0
+    for value in loose_values(seed=1, count=400):
+        try:
+            before = convert(json.loads(JSON.encode(value)), type(value))
+        except REFUSALS:
+            continue
+        arrived = way(type(value), value, "json")
+        assert arrived in (value, before) or as_json(arrived) == as_json(before)
+        accepted += 1
+    assert accepted > 200
+
+
+def test_a_task_without_annotations_gets_plain_data():
+    arrived = as_argument(Any, [Refund(1), Login(password="hay")], "json")
+    assert snapshot([{"cents": 1}, {"password": "**********"}]) == snapshot(arrived)
+    assert dict is type(arrived[0]) is type(as_result(Any, Refund(1), "json"))
+
+
+def test_the_body_stays_plain_and_plain_calls_get_no_header():
+    task = echo_task(Event)
+    typed, plain = (
+        task.app._sender.message_for(task.s(one).set(task_id="1"), chain=())
+        for one in (Refund(1), {"cents": 1})
+    )
+    assert typed.body == plain.body
+    assert {TYPES_HEADER} == typed.properties.headers.keys() - plain.properties.headers.keys()
+    assert TYPES_HEADER not in receive_call(task, Refund(1)).headers
+
+
+BODY = b'{"cents":1}'
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        (None, Charge(1)),
+        (7, Charge(1)),
+        (write_header(Tag("billing:Refund"), BODY), Refund(1)),
+        (write_header(Tag("billing:Refund"), b"another body"), Charge(1)),
+        (write_header(Tag("billing:Refund"), BODY)[:-1], Charge(1)),
+        (write_header(Tag("this:Refund2", bases=("billing:Refund",)), BODY), Refund(1)),
+        (write_header(Tag("dict", (Tag("x"),), (5, -1)), BODY), Charge(1)),
+    ],
+)
+def test_other_senders_are_understood_and_nothing_is_imported(header, expected):
+    properties = Properties(headers={} if header is None else {TYPES_HEADER: header})
+    assert expected == consume(Event, properties, BODY)
+    assert {"this", "billing"}.isdisjoint(sys.modules)
+
+
+def test_a_subclass_that_the_receiver_lacks_does_not_lose_fields():
+    body = json.dumps({"cents": 1, "why": "late"}).encode()
+    header = write_header(Tag("billing:Other", bases=("billing:Refund",)), body)
+    with pytest.raises(ValueError, match="Refund would lose why"):
+        consume(Event, Properties(headers={TYPES_HEADER: header}), body)
+
+
+def test_a_call_keeps_its_types_in_the_outbox():
+    task = echo_task(Event)
+    _, text, _ = serialize_call(task.app, task.s(Refund(1)))
+    args = deserialize_call(text, task.app).args
+    assert (Refund(1),) == task._convert_arguments(receive_call(task, *args).args, {})[0]
+
+
+async def test_types_pass_through_chains_chords_and_workflows(app, leveret_worker):
+    @app.task
+    async def refund(cents):
+        return Refund(cents)
+
+    @app.task
+    async def pair(first: Event | list[Event], second: Event) -> list[Event | list[Event]]:
+        return [first, second]
+
+    async def step() -> Event:
+        return Refund(4)
+
+    @app.workflow
+    async def settle(flow, event: Event) -> list[Event | list[Event]]:
+        signal = await flow.wait_for("paid", as_type=Event)
+        return [*await flow.call(pair, event, signal), await flow.call(step)]
+
+    async with leveret_worker(app):
+        chained = await app.call_async(refund.s(1) | pair.s(Refund(2)))
+        assert [Refund(1), Refund(2)] == await chained
+        joined = await app.call_async(chord([refund.s(1), refund.s(2)], pair.s(Refund(3))))
+        assert [[Refund(1), Refund(2)], Refund(3)] == await joined
+        run = await settle.send(Refund(1))
+        with pytest.raises(ValueChanged, match="secret"):
+            await run.signal_async("paid", Login(password="hay"))
+        await run.signal_async("paid", LateRefund(2, 3))
+        assert [Refund(1), LateRefund(2, 3), Refund(4)] == await run
+
+
+async def test_types_reach_mapped_tasks_and_error_callbacks(app, leveret_worker):
+    seen = []
+
+    @app.task
+    def note(event: Event):
+        seen.append(event)
+        return event
+
+    @app.task
+    def collect(events: list[Event]) -> list[Event]:
+        return events
+
+    @app.task(bind=True)
+    def fan_out(self):
+        return self.replace(group(note.s(Refund(1)), note.s(Refund(1))))
+
+    @app.task
+    def undo(request, error, traceback, event: Event):
+        seen.append(event)
+
+    @app.task
+    async def undo_async(request, error, traceback, event: Event):
+        await trio.lowlevel.checkpoint()
+        seen.append(event)
+
+    @app.task
+    def fail():
+        raise KeyError
+
+    both = [Refund(1)] * 2
+    async with leveret_worker(app):
+        for first in (note.map(both), note.starmap(zip(both)), fan_out.s()):
+            assert both == await (await app.call_async(first | collect.s()))
+        failing = fail.s().on_error(undo.s(Refund(1))).on_error(undo_async.s(event=Refund(1)))
+        with pytest.raises(KeyError):
+            await (await app.call_async(failing))
+
+    assert both * 4 == seen
+
+
+def test_a_model_arrives_equal_with_the_option_pydantic(app):
+    @app.task(pydantic=True)
+    def patch(user: User, login: Login | None = None):
+        return user.model_dump(exclude_unset=True)
+
+    assert {"name": "Ann"} == patch._bind(*receive_call(patch, User(name="Ann")).args)()
+    with pytest.raises(ValueChanged, match="secret"):
+        receive_call(patch, User(), Login(password="hay"))
+
+
+async def test_only_equal_values_make_a_unique_call_a_duplicate(app, leveret_worker):
+    @app.task(unique=True, queue="unread")
+    async def book(value: list[Event | User]): ...
+
+    calls = [
+        book.s([one]).set(countdown=9999)
+        for one in (Charge(1), Refund(1), User(), User(email=None))
+    ]
+    stored = [deserialize_call(serialize_call(app, one.clone())[1], app) for one in calls]
+    async with leveret_worker(app):
+        ids = [(await app.call_async(one)).id for one in calls + stored]
+
+    assert (4, ids[:4]) == (len(set(ids)), ids[4:])
