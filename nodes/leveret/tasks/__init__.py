@@ -24,6 +24,7 @@ from .app import App, bugreport, periodic_task, shared_task
 from .app.bulk import FailedCalls, WorkflowRuns
 from .app.task import Task
 from .compat.celery_alias import install_as_celery
+from .compat.public_paths import use_public_paths as _use_public_paths
 from .config.limits import Limit
 from .protocol.routing import Broadcast, Exchange, Queue
 from .results.handles import AsyncResult, EagerResult, GroupResult, ResultSet
@@ -58,6 +59,7 @@ from . import (  # type: ignore[attr-defined]  # noqa: E402, F401
     result,
 )
 
+_use_public_paths()
 Celery = App
 
 VERSION: Final = version_info_t(5, 6, 3)

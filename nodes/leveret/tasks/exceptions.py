@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 import click
 
 from .support.public_data import printable
+from .support.stored import current_module
 
 
 def reraise(tp: object, value: BaseException, tb: TracebackType | None = None) -> NoReturn:
@@ -276,7 +277,7 @@ def rebuilt(kind: str, arguments: object, module: str | None = None) -> BaseExce
     import sys  # noqa: PLC0415 - needed only after a failure
 
     values = list(arguments) if isinstance(arguments, list | tuple) else [arguments]
-    error_class: object = sys.modules.get(module or "builtins")
+    error_class: object = sys.modules.get(current_module(module or "builtins"))
     for part in kind.split("."):
         error_class = getattr(error_class, part, None)
     if isinstance(error_class, type) and issubclass(error_class, Exception):

@@ -157,7 +157,7 @@ class Task(RunnableTask[P, R, T]):
         return f"<@task: {self.name} of {self._app.main if self._app else 'any app'}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _task_named, (self.name,)
+        return getattr, (Signature(self.name), "type")  # the task of the reader's current app
 
     # Calling
 
@@ -531,8 +531,3 @@ def task_from_function(
     if "batch_size" in options and "batch_wait" in options and not hasattr(base, "batch_wait"):
         enable_batches(task, options)
     return task
-
-
-def _task_named(name: str) -> Task[..., Any, Any]:
-    found: Task[..., Any, Any] = current_app.tasks[name]
-    return found

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from leveret.tasks.support import public_data
 from leveret.tasks.support.public_data import DEPTH_MAX, peek, safe_text
+from leveret.tasks.support.stored import current_module
 
 from . import validation_errors
 from .library_errors import (
@@ -330,7 +331,7 @@ def _status_fields(code: Any) -> dict[str, object]:
 
 
 def _find_class(module: str, qualname: str, *, base: type = object) -> Any:
-    found: object = sys.modules.get(module)
+    found: object = sys.modules.get(current_module(module))
     for part in qualname.split("."):
         found = getattr(found, "__dict__", {}).get(part)
     if found is None and base is not object:  # it may be defined in a function

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import pickle
-from typing import Final
 
-_MOVED_MODULES: Final = {
-    "leveret.client.handling": "leveret.client.base_consumer",
-    "leveret.client.outgoing": "leveret.client.base_publisher",
-    "leveret.tasks.crontabs": "leveret.tasks.config.crontab_fields",
-    "leveret.tasks.message": "leveret.tasks.protocol.message",
-}
+from leveret.tasks.support.current import current_app
+from leveret.tasks.support.stored import current_module
 
 
 class Unpickler(pickle.Unpickler):
     """Finds a class in its current module."""
 
     def find_class(self, module: str, name: str) -> object:
-        return super().find_class(_MOVED_MODULES.get(module, module), name)
+        if (module, name) == ("leveret.tasks.task", "_task_named"):
+            return current_app.tasks.__getitem__
+        return super().find_class(current_module(module), name)

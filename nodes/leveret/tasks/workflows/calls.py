@@ -21,6 +21,7 @@ from uuid import UUID
 from leveret.tasks.execution.validation import convert_arguments
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support.introspection import signature_of
+from leveret.tasks.support.stored import recorded_module
 
 from .fields import field_defaults, field_names
 from .value_types import content_reader
@@ -123,7 +124,7 @@ def qualified_name(function: Callable[..., object], workflow: Callable[..., obje
 
 def _public_module(module: str) -> str:
     """Drop the private submodules of a library, because they change between its versions."""
-    return module.partition("._")[0]
+    return recorded_module(module).partition("._")[0]
 
 
 def _lambda_code(function: object) -> CodeType | None:

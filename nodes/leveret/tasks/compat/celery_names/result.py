@@ -2,6 +2,7 @@
 
 from leveret.tasks import states
 from leveret.tasks.exceptions import TaskRevokedError, TimeoutError  # noqa: A004
+from leveret.tasks.protocol.deadlines import BrokerTimeout
 from leveret.tasks.results.base import ResultBase
 from leveret.tasks.results.handles import (
     AsyncResult,
@@ -14,6 +15,7 @@ from leveret.tasks.results.join_guard import allow_join_result
 
 __all__ = [
     "AsyncResult",
+    "BrokerTimeout",
     "EagerResult",
     "GroupResult",
     "ResultBase",
