@@ -66,9 +66,9 @@ class Restorer:
 
     def restore(self, data: Any, tag: Tag | None, annotations: Sequence[object]) -> Any:
         """Restore a value that may have any of these annotations."""
-        members = _members(
+        members = _union_members(
             self._variables.get(one, one) if isinstance(one, TypeVar) else one
-            for one in _members(annotations)
+            for one in _union_members(annotations)
         )
         is_open = any(
             _class_of(one) in (Any, object) or isinstance(one, TypeVar) for one in members
@@ -353,13 +353,13 @@ def _field_annotations(kind: type) -> dict[str, Any]:
     return annotations_of(kind)
 
 
-def _members(annotations: Iterable[object]) -> list[Any]:
+def _union_members(annotations: Iterable[object]) -> list[Any]:
     """Return the annotations, with each union replaced by its members."""
     members: list[Any] = []
     for annotation in annotations:
         bare = unwrap(annotation)
         is_union = get_origin(bare) in (Union, UnionType)
-        members += _members(get_args(bare)) if is_union else [annotation]
+        members += _union_members(get_args(bare)) if is_union else [annotation]
     return members
 
 

@@ -141,6 +141,8 @@ celery.utils.log:
     ColorFormatter LOG_LEVELS LoggingProxy base_logger get_logger
     get_multiprocessing_logger get_task_logger in_sighandler mlevel
     reset_multiprocessing_logger set_in_sighandler
+celery.utils.nodenames:
+    anon_nodename default_nodename gethostname nodename nodesplit worker_direct
 celery.utils.text:
     abbr dedent ensure_sep fill_paragraphs indent join pluralize pretty simple_format str_to_list
     truncate

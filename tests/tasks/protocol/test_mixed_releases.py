@@ -43,8 +43,8 @@ if sys.argv[1] == "write":
     sys.stdout.buffer.write(serialization.encode(sent, "pickle").body)
 else:
     theirs, error, stored, their_names = serialization.decode(kind, sys.stdin.buffer.read(), {kind})
-    for their_value, value in zip(theirs, values, strict=True):
-        assert (type(their_value), repr(their_value)) == (type(value), repr(value)), value
+    assert repr(theirs) == repr(values)
+    assert theirs[0] is add
     assert theirs[1].options == {"queue": queue}
     assert type(error) is BrokerTimeout
     assert type(stored_errors.exception_from_dict(json.loads(stored))) is BrokerTimeout
