@@ -167,8 +167,7 @@ def test_a_kill_during_a_stop_leaves_no_suspect(monkeypatch, signum, suspects):
     reports = []
     parent = supervisor._WorkerSupervisor()
     parent._is_stopping = True
-    child = CrashJournal()
-    child._memory = parent._crash_journal._memory
+    child = CrashJournal(parent._crash_journal)
     child.task_started(Request("long", "1"), in_worker_process=True, is_acknowledged=False)
     monkeypatch.setattr(os, "fork", lambda: 1)
     monkeypatch.setattr(os, "waitpid", lambda *_: (1, signum))

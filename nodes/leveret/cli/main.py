@@ -6,6 +6,7 @@ import importlib
 import os
 import sys
 from collections import UserDict
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -67,6 +68,15 @@ EXAMPLES = """\
 ROOT_OPTIONS_KEY = "leveret.root_options"
 """The click context key for the options before the subcommand. The root context may be that of a
 project's launcher."""
+START_FOLDER_KEY = "leveret.start_folder"
+"""The click context key for the folder in which the command was started, if it has left it."""
+
+
+def change_folder(workdir: str) -> None:
+    """Carry out the option `--workdir`."""
+    with suppress(FileNotFoundError):  # a deployment has deleted the current folder
+        click.get_current_context().meta.setdefault(START_FOLDER_KEY, os.getcwd())  # noqa: PTH109 - pathlib is slow to import
+    os.chdir(workdir)
 
 
 class LazyCommands(UserDict[str, Any]):
@@ -208,7 +218,7 @@ def cli(
     context = click.get_current_context()
     context.meta[ROOT_OPTIONS_KEY] = context.params
     if workdir:
-        os.chdir(workdir)
+        change_folder(workdir)
     # The app reads these variables when it is created.
     if config:
         os.environ["CELERY_CONFIG_MODULE"] = config

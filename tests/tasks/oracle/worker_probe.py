@@ -138,6 +138,7 @@ def our_command():
     import trio
 
     from leveret.cli.main import main
+    from leveret.cli.tasks import running
     from leveret.cli.tasks import worker as command
     from leveret.tasks import install_as_celery
 
@@ -158,7 +159,7 @@ def our_command():
         trio.run(worker.run)
 
     install_as_celery()
-    command.Worker.run_in_main_thread = start
+    running.Worker.run_in_main_thread = start
     command.fork_supervised = lambda: None
     return main
 

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from leveret.cli.tasks.worker import _worker_banner
+from leveret.cli.tasks.running import _worker_banner
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.worker import Worker
 from leveret.testing import broker

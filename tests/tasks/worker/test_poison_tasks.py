@@ -7,11 +7,12 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
+from leveret.common.shared_journal import CrashReport
 from leveret.tasks import states
 from leveret.tasks.exceptions import Reject, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.worker.attempts.crash_journal import CrashJournal, CrashReport
+from leveret.tasks.worker.attempts.crash_journal import CrashJournal
 from leveret.tasks.worker.attempts.decisions import UNFINISHED_RUNS_MAX
 from leveret.tasks.worker.attempts.poison_tasks import (
     CULPRIT_ISOLATION_S,

@@ -12,7 +12,7 @@ from leveret.testing.tasks import worker
 
 
 def test_a_worker_starts_without_the_parts_of_a_node():
-    code = "import sys, leveret.cli.tasks.worker; print(*sys.modules)"
+    code = "import sys, leveret.cli.tasks.running; print(*sys.modules)"
 
     loaded = subprocess.run(
         [sys.executable, "-c", code], check=True, capture_output=True, text=True

@@ -5,14 +5,13 @@ from __future__ import annotations
 import logging
 import os
 import re
-import socket
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property, wraps
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import click
 
@@ -23,7 +22,7 @@ from leveret.cli.exits import (
     NodeUnreachable,
     OperationFailed,
 )
-from leveret.cli.main import ROOT_OPTIONS_KEY
+from leveret.cli.tasks.options import AS_CELERY_KEY, app_option, root_option
 from leveret.client import ChannelClosed, ClientError, Misuse
 from leveret.tasks import App, install_as_celery, signals
 from leveret.tasks.app import URL_ENV_VARIABLES
@@ -31,57 +30,13 @@ from leveret.tasks.app.base import CONFIG_MODULE_ENV_VARIABLE
 from leveret.tasks.app.loader import APP_ENV_VARIABLE, find_app
 from leveret.tasks.compat.celery_alias import install_if_requested
 from leveret.tasks.exceptions import CeleryError, OperationalError
-from leveret.tasks.protocol.worker_names import default_nodename
 from leveret.tasks.support.current import current_app, has_current
 from leveret.tasks.transport.publish_planner import UnsendableCall
-
-F = TypeVar("F", bound=Callable[..., object])
 
 log = logging.getLogger("leveret.tasks")
 
 _INTERNAL_FILES = re.compile(r"^<frozen |/importlib/|/leveret/(cli|tasks)/")
 """Matches the paths of Leveret's and importlib's files, whose frames are hidden in tracebacks."""
-
-
-def split_names(text: str | None) -> list[str]:
-    """Split a comma-separated option value, ignoring spaces and empty items.
-
-    Example:
-        >>> split_names(" feeds, celery ,")
-        ['feeds', 'celery']
-    """
-    return [one.strip() for one in (text or "").split(",") if one.strip()]
-
-
-AS_CELERY_KEY = "leveret.as_celery"
-"""The click context key for `--as-celery`, which takes effect only when the app is loaded."""
-
-
-def app_option(command: F) -> F:
-    """Add the `-A`, `-b` and `--as-celery` options to a command."""
-    command = click.option("-b", "--broker", metavar="URL", help="Another broker than the app's.")(
-        command
-    )
-    command = click.option(
-        "--as-celery",
-        is_flag=True,
-        expose_value=False,
-        callback=lambda context, _option, wanted: context.meta.update({AS_CELERY_KEY: wanted}),
-        help="Run a Celery project unchanged: `import celery` imports Leveret.",
-    )(command)
-    return click.option(
-        "-A",
-        "--app",
-        "app_name",
-        metavar="MODULE",
-        help="Where the app is: proj, proj.celery or proj:app [default: $CELERY_APP].",
-    )(command)
-
-
-def root_option(name: str) -> str | None:
-    """Return an option given before the subcommand, as in `leveret -A proj worker`."""
-    found: str | None = click.get_current_context().meta.get(ROOT_OPTIONS_KEY, {}).get(name)
-    return found
 
 
 class Launch:
@@ -259,36 +214,3 @@ def _to_command_error(error: BaseException) -> CommandError | None:
             "`broker` of the app, or the option -b"
         )
     return OperationFailed(str(error)) if isinstance(error, CeleryError) else None
-
-
-def worker_name(text: str | None) -> str:
-    """Expand a worker's name: `%h` is the full host name, `%n` its first part, `%d` its domain."""
-    host = socket.gethostname()
-    name, _, domain = host.partition(".")
-    text = text or "celery@%h"
-    for sign, value in (("%h", host), ("%n", name), ("%d", domain)):
-        text = text.replace(sign, value)
-    return default_nodename(text) if "@" in text else f"{text}@{host}"
-
-
-def expand_worker_path(pattern: str | None, worker: str) -> Path | None:
-    """Expand the placeholders in the path of a worker's file, and create the file's folder.
-
-    `%n` is the worker's name, `%h` its host, `%p` both and `%d` the domain. `%I` is removed.
-    """
-    if pattern is None:
-        return None
-    name, _, host = worker.partition("@")
-    pattern = pattern.replace("%d", host.partition(".")[2])
-    for sign, value in (("%n", name), ("%h", host), ("%p", worker), ("%I", ""), ("%i", "0")):
-        pattern = pattern.replace(sign, value)
-    if "%l" in pattern:
-        click.echo(
-            "%l has no meaning in the name of a log file; did you mean %I, the number of a "
-            "process?",
-            err=True,
-        )
-        pattern = pattern.replace("%l", "")
-    path = Path(pattern)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    return path

@@ -14,13 +14,12 @@ from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.cli.output import echo_escaped
 from leveret.cli.tasks.app import (
     AppCommand,
-    app_option,
     load_app,
     send_preload_options,
-    split_names,
     translate_task_errors,
     with_app,
 )
+from leveret.cli.tasks.options import app_option, split_names
 from leveret.node.plurals import Count
 from leveret.tasks import App
 from leveret.tasks.app.control import flatten_reply

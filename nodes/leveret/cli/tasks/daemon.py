@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 import click
 
 from leveret.cli.exits import BadConfiguration, DataUnusable, OperationFailed
-from leveret.cli.tasks.app import expand_worker_path, program_app
+from leveret.cli.tasks.options import expand_worker_path
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -126,6 +126,13 @@ def pid_file(path: Path | None, pid: int) -> Iterator[None]:
         path.unlink(missing_ok=True)
 
 
+def has_output(file: Path | None) -> bool:
+    """Return whether the output goes to the log file already, as it does after `--detach`."""
+    with contextlib.suppress(OSError):
+        return file is not None and os.path.samestat(file.stat(), os.fstat(2))
+    return False
+
+
 def read_live_pid(path: Path) -> int | None:
     """Return the PID in a file, or None if the file is invalid or the process is dead."""
     try:
@@ -144,6 +151,8 @@ def _detach(python: str, pid_path: Path | None, log_path: Path | None) -> None:
     Raises:
         OperationFailed: the new process exited during start-up.
     """
+    from leveret.cli.tasks.app import program_app  # noqa: PLC0415 - imports the task library
+
     arguments = [one for one in sys.argv[1:] if one not in {"-D", "--detach"}]
     program = ["-m", "leveret.cli.main"]
     first = 1 - len(sys.argv)  # where the arguments start, counted from the end

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Final
 
@@ -86,10 +85,3 @@ def send_output_to(file: Path | None) -> LogFile | None:
         return None
     current = LogFile.current
     return current if current and current.path == str(file.absolute()) else LogFile(file)
-
-
-def has_output(file: Path | None) -> bool:
-    """Return whether the output goes to the log file already, as it does after `--detach`."""
-    with suppress(OSError):
-        return file is not None and os.path.samestat(file.stat(), os.fstat(2))
-    return False

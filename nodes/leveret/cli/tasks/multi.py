@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 import click
 
 from leveret.cli.exits import BadConfiguration, OperationFailed
-from leveret.cli.tasks.app import expand_worker_path, root_option, worker_name
 from leveret.cli.tasks.daemon import read_live_pid
+from leveret.cli.tasks.options import expand_worker_path, root_option, worker_name
 
 PID_FILE: Final = "%n.pid"
 LOG_FILE: Final = "%n%I.log"

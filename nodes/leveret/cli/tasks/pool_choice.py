@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from leveret.cli.tasks.options import POOL_NAMES
 from leveret.tasks.config import dialects
 from leveret.tasks.config.dialects import KEEP_CELERYS_WORKER
 from leveret.tasks.support import gevent_loop
@@ -17,7 +18,6 @@ log = logging.getLogger("leveret.tasks")
 
 EVENTLET: Final = "eventlet"
 CUSTOM: Final = "custom"
-POOL_NAMES: Final = (CUSTOM, EVENTLET, GEVENT, PREFORK, PROCESSES, SOLO, THREADS)
 
 
 class PoolChoice(NamedTuple):

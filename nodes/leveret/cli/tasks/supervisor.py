@@ -1,36 +1,32 @@
 """The supervising parent process, which restarts a worker if a task crashes it.
 
-The parent runs none of the project's code, so that code can't crash it. It also receives all
-signals and forwards them through a pipe. The worker ignores direct signals, so that a signal sent
-to the whole process group (by systemd or Ctrl-C) counts only once.
+The parent runs none of the project's code, so that code can't crash it. To stay small, it doesn't
+import the task library either.
+
+It receives all signals and forwards them through a pipe. The worker ignores direct signals, so that
+a signal sent to the whole process group (by systemd or Ctrl-C) counts only once.
 """
 # ruff: noqa: TID251 - it waits for a process, without a loop
 
 from __future__ import annotations
 
 import atexit
-import faulthandler
 import os
 import signal
 import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
 from types import FrameType
 from typing import Final
 
-import trio
-
 from leveret.cli.exits import InternalFailure
-from leveret.client import ClientError
+from leveret.cli.tasks.loaded_code import LoadedCode
 from leveret.common.backoff import doubled
-from leveret.tasks.worker.attempts.crash_journal import CrashJournal, CrashReport
-from leveret.tasks.worker.attempts.poison_tasks import connect_and_publish_crash_report
-from leveret.tasks.worker.pools.child_process import ignore_stop_signals
-from leveret.tasks.worker.pools.processes import describe_exit
+from leveret.common.exit_codes import describe_exit
+from leveret.common.shared_journal import CrashReport, SharedJournal
 
 FORWARDED_SIGNALS: Final = (
     signal.SIGINT,
@@ -39,10 +35,6 @@ FORWARDED_SIGNALS: Final = (
     signal.SIGHUP,
     signal.SIGUSR1,
 )
-CRASH_REPORT_TIMEOUT_S: Final = 5.0
-"""Timeout for a restarted worker to report the previous process's crash to the other workers.
-
-The rest of the report then has to wait until the app is imported."""
 QUICK_CRASH_S: Final = 60.0
 IMMEDIATE_RESTARTS_MAX: Final = 3
 RESTART_DELAY_MAX_S: Final = 30.0
@@ -56,40 +48,9 @@ restarts are delayed by one second, doubling each time."""
 class SupervisedProcess:
     """The crash information and signals that a worker process gets from its parent."""
 
-    crash_journal: CrashJournal
+    crash_journal: SharedJournal
     crash_report: CrashReport
     signal_pipe: int
-
-
-def receive_stop_signals(child: SupervisedProcess | None = None) -> AsyncIterator[int]:
-    """Return an iterator of the stop signals, for an event loop in any thread.
-
-    Call this in the main thread. A supervised process gets its signals only from its parent.
-    SIGUSR1 prints the stacks of all threads, unless the project handles it.
-    """
-    if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
-        faulthandler.register(signal.SIGUSR1, file=2)
-    if child is None:
-        read_fd, write_fd = os.pipe()
-        numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]
-        if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:  # it would kill the process
-            numbers.append(signal.SIGHUP)
-        for number in numbers:
-            signal.signal(number, lambda number, _: os.write(write_fd, bytes([number])))
-        return _read_signals(read_fd)
-    ignore_stop_signals()
-    child.crash_journal.mark_handles_signals()
-    return _read_signals(child.signal_pipe)
-
-
-async def _read_signals(pipe: int) -> AsyncIterator[int]:
-    while True:
-        await trio.lowlevel.wait_readable(pipe)
-        numbers = os.read(pipe, 64)
-        for number in numbers or (signal.SIGTERM,):  # stop if the parent has died
-            yield number
-        if not numbers:
-            return
 
 
 def fork_supervised() -> SupervisedProcess | None:
@@ -103,7 +64,8 @@ def fork_supervised() -> SupervisedProcess | None:
 
 class _WorkerSupervisor:
     def __init__(self) -> None:
-        self._crash_journal = CrashJournal()
+        self._crash_journal = SharedJournal()
+        self._code = LoadedCode()
         self._worker_pid = self._signal_pipe = 0
         self._is_stopping = self._is_restart_requested = False
         self._has_terminal = os.isatty(0)
@@ -119,9 +81,11 @@ class _WorkerSupervisor:
         crashes_by_task: Counter[str] = Counter()
         while True:
             signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
-            read_fd, self._signal_pipe = os.pipe()
             sys.stdout.flush()
             sys.stderr.flush()
+            if self._code.is_outdated():
+                self._code.start_again()  # signals stay blocked until the new parent is here
+            read_fd, self._signal_pipe = os.pipe()
             self._worker_pid = os.fork()
             if not self._worker_pid:
                 os.close(self._signal_pipe)
@@ -147,7 +111,8 @@ class _WorkerSupervisor:
                 last_report = self._crash_journal.collect_report(exit_reason)
                 if exit_reason == describe_exit(-signal.SIGKILL):  # the stop has taken too long
                     last_report.suspects.clear()
-                self._publish_report(last_report)
+                if not self._code.is_outdated():
+                    self._publish_report(last_report)
                 sys.exit(0)
             if (
                 not self._crash_journal.is_ready
@@ -196,13 +161,11 @@ class _WorkerSupervisor:
         return SupervisedProcess(self._crash_journal, crash_report, signal_pipe)
 
     def _publish_report(self, report: CrashReport) -> None:
-        async def publish() -> None:
-            with trio.move_on_after(CRASH_REPORT_TIMEOUT_S), suppress(ClientError):
-                await connect_and_publish_crash_report(self._crash_journal.urls, report)
-
         has_content = report.suspects or report.unstored_results or report.sessions
         if has_content and self._crash_journal.urls:
-            trio.run(publish)
+            from leveret.cli.tasks.crash_reports import try_to_publish  # noqa: PLC0415 - imports the task library
+
+            try_to_publish(self._crash_journal.urls, report)
 
     def _forward_signal(self, signal_number: int, _frame: FrameType | None) -> None:
         """Forward a signal to the worker.

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import click
 
-from leveret.cli.tasks.app import split_names, translate_task_errors, with_app
+from leveret.cli.tasks.app import translate_task_errors, with_app
+from leveret.cli.tasks.options import split_names
 from leveret.client import NotFound
 from leveret.client.blocking import connect
 from leveret.node.plurals import Count

@@ -24,6 +24,7 @@ from leveret.client import (
     lowlevel,
 )
 from leveret.client.deliveries import Deliveries
+from leveret.common.shared_journal import CrashReport
 from leveret.tasks import signals
 from leveret.tasks.app import App
 from leveret.tasks.beat import Beat
@@ -49,7 +50,7 @@ from leveret.tasks.workflows.wakeup_consumer import (
 from . import control
 from .actor import Pipeline, WorkerActor
 from .admission import Admission
-from .attempts.crash_journal import CrashJournal, CrashReport
+from .attempts.crash_journal import CrashJournal
 from .attempts.mailbox import Delivered, DeliveriesLost, Resize, WorkerMailbox
 from .attempts.poison_tasks import SuspectReporter, publish_crash_report
 from .attempts.timing import REVOCATIONS_TIMEOUT_S

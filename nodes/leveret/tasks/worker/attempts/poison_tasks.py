@@ -26,15 +26,15 @@ from typing import Any, Final
 import trio
 
 from leveret.client import Channel, ClientError, Properties, connect, lowlevel
+from leveret.common.exit_codes import describe_exit
+from leveret.common.shared_journal import CrashReport
 from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.task_protocol.revocations import STAMPS_HEADER
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.lru_cache import LRUCache
 from leveret.tasks.transport.async_transport import AsyncTransport
-from leveret.tasks.worker.pools.processes import describe_exit
 
 from .batched_lookup import BatchedLookup
-from .crash_journal import CrashReport
 from .keys import attempt_key
 
 log = logging.getLogger("leveret.tasks.worker")

@@ -11,7 +11,6 @@ import logging
 import multiprocessing
 import os
 import pickle
-import signal
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -22,6 +21,7 @@ from typing import Any, Final
 
 import trio
 
+from leveret.common.exit_codes import describe_exit
 from leveret.tasks import signals
 from leveret.tasks.app import App
 from leveret.tasks.exceptions import TimeLimitExceeded, WorkerLostError
@@ -77,19 +77,6 @@ class _StartFailed(Exception):
 
     def __init__(self, error: Exception) -> None:
         self.error = error
-
-
-def describe_exit(code: int | None) -> str:
-    """Describe a process's exit code in words.
-
-    Examples:
-        >>> describe_exit(-9), describe_exit(7)
-        ('signal 9 (SIGKILL)', 'exit code 7')
-    """
-    if code is None or code >= 0:
-        return f"exit code {code}"
-    names = {one.value: f" ({one.name})" for one in signal.Signals}
-    return f"signal {-code}{names.get(-code, '')}"
 
 
 class _ChildProcess:
