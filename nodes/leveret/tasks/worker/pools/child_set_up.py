@@ -61,7 +61,7 @@ def set_up_spawned_child(start: WorkerStart) -> Generator[App]:
         _send(signals.user_preload_options, None, app=app, options=options)
     app.conf.update(start.settings)
     app.import_modules()
-    worker = _stand_in(app, start)
+    worker = _worker_stub(app, start)
     if start.command_options is not None:
         options = defaultdict(lambda: None, start.command_options)
         _send(signals.celeryd_init, start.hostname, instance=worker, conf=app.conf, options=options)
@@ -97,7 +97,7 @@ def set_up_process(app: App) -> Generator[App]:
         app._lifespan.stop_thread()
 
 
-def _stand_in(app: App, start: WorkerStart) -> SimpleNamespace:
+def _worker_stub(app: App, start: WorkerStart) -> SimpleNamespace:
     """Return what handlers get as the worker. Its timer never runs, since it proves liveness."""
     return SimpleNamespace(
         app=app,
