@@ -8,6 +8,7 @@ import trio
 
 from leveret.tasks.workflows import Cancelled, current_step
 from leveret.tasks.workflows.attempt import Attempt
+from leveret.tasks.workflows.reader import HistoryReader
 from leveret.tasks.workflows.writer import RunWriter
 from leveret.testing.tasks import worker as embedded_worker
 from tests.tasks.workflows.lives import at_each_write, workers
@@ -352,3 +353,37 @@ async def test_a_stopping_worker_answers_queries_and_passes_on_a_cancel(app, don
             await run
 
     assert sent_count == len(done)
+
+
+async def test_a_worker_that_is_back_at_once_counts_a_failed_attempt_of_a_task_once(
+    app, monkeypatch
+):
+    readers = []
+    load = HistoryReader.load
+
+    async def note_reader(reader, *arguments):
+        readers.append(reader)
+        return await load(reader, *arguments)
+
+    @app.task(bind=True)
+    async def flaky(task):
+        raise task.retry(countdown=1000)
+
+    @app.workflow
+    async def main(flow):
+        async with flow.open_nursery() as nursery:
+            nursery.start_soon(flow.call, flaky)
+            await flow.call(trio.sleep, 100)  # keeps the run in its worker
+
+    monkeypatch.setattr(HistoryReader, "load", note_reader)
+    async with workers(app) as (start_worker, _):
+        first = await start_worker()
+        await main.send()
+        await trio.sleep(5)
+        come_back = first.cut_off()
+        await trio.sleep(1)
+        come_back()
+        await trio.sleep(5)
+
+        [reader] = readers
+        assert ["begun", "sent", "tried"] == sorted(event.kind for event in reader.history.events)
