@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
 from leveret.actors.pacing import PacedQueue
@@ -17,6 +17,7 @@ from leveret.catalog.model import (
     TopicPermission,
     VirtualHost,
 )
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 
 from .queues.expiry_override import is_expiry_binding
 from .queues.features import QueueFeatures
@@ -29,6 +30,10 @@ if TYPE_CHECKING:
     from .clients.services import BrokerServices
     from .queues.logs.shard import Shard
     from .queues.replicated.state import QueueState
+
+KEY_SWEEP_INTERVAL_S: Final = 86_400.0
+"""How often a node starts the actors of unique keys, which lets abandoned ones expire. Most keys
+are released long before, and so never need an actor."""
 
 
 class CatalogFollower:
@@ -45,6 +50,8 @@ class CatalogFollower:
         self._maybe_deleted = PacedQueue(self._remove_if_deleted)
         self._maybe_led = PacedQueue(self._start_if_needed)
         self._policy_changes = PacedQueue(self._apply_policy)
+        self._maybe_keys = PacedQueue(self._start_if_key)
+        services.timers.call_every(KEY_SWEEP_INTERVAL_S, self._sweep_keys)
         services.catalog.on_change(self._on_catalog_changed, include_bindings=True)
         services.catalog.index_builders.append(self._policies.system_queues.prepare_rebuild)
         services.logs.on_role_change(self._on_role_changed)
@@ -65,6 +72,14 @@ class CatalogFollower:
         if queue is not None and is_stopped and self._has_background_work(queue):
             self._services.directory.queue(uid)
             self._services.directory.role_changes.extend((uid,))
+
+    def _sweep_keys(self) -> None:
+        self._maybe_keys.extend(self._catalog.model.queue_uids())
+
+    def _start_if_key(self, uid: int) -> None:
+        queue = self._catalog.model.queue_by_uid(uid)
+        if queue is not None and queue.name.startswith(KEY_QUEUE_PREFIX):
+            self._start_if_needed(uid)
 
     def _remove_if_deleted(self, uid: int) -> None:
         if self._catalog.model.queue_by_uid(uid) is None:
@@ -96,7 +111,7 @@ class CatalogFollower:
                 for shard in self._logs.shards.values():
                     shard.forget_vhost(vhost)
             case Created(Queue() as queue):
-                if self._has_background_work(queue):
+                if not queue.name.startswith(KEY_QUEUE_PREFIX) and self._has_background_work(queue):
                     self._wake_queue(queue)
             case (
                 Created(Permission() | TopicPermission())

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from leveret.extensions.revocations import REVOCATIONS_PROPERTY
+from leveret.extensions.waiting_calls import KEY_RECORDS_PROPERTY
 
 from .errors import ConnectionLost
 
@@ -22,6 +23,8 @@ class Capabilities:
     is_leveret: bool = False
     """Whether the broker has Leveret's extensions."""
     direct_reply_to: bool = False
+    key_records: bool = False
+    """Whether the broker takes a unique key in one request. It needs the newest data format."""
 
     @property
     def _has_extension(self) -> bool:
@@ -44,7 +47,11 @@ def read_capabilities(server_properties: Mapping[str, object]) -> Capabilities:
     is_leveret = announced.get("publisher_deduplication") is True
     if is_leveret:
         _check_supported(server_properties)
-    return Capabilities(is_leveret, announced.get("direct_reply_to") is True)
+    return Capabilities(
+        is_leveret,
+        direct_reply_to=announced.get("direct_reply_to") is True,
+        key_records=server_properties.get(KEY_RECORDS_PROPERTY) is True,
+    )
 
 
 def _check_supported(server_properties: Mapping[str, object]) -> None:

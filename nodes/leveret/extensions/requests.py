@@ -17,14 +17,14 @@ Request = (
     | resumption.Request
     | revocations.Request
     | run_states.GetRunState
-    | waiting_calls.CheckKey
+    | waiting_calls.Request
 )
 Reply = (
     key_watches.Watching
     | resumption.Reply
     | revocations.Reply
     | run_states.RunState
-    | waiting_calls.CheckedKey
+    | waiting_calls.Reply
 )
 
 encode: Final = msgspec.msgpack.Encoder().encode

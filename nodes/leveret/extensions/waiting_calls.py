@@ -1,13 +1,73 @@
-"""The request by which callers and workers learn whether the holder of a unique key still exists.
+"""The requests by which callers and workers take, check and release the keys of unique calls.
 
 Spec: docs/reference/amqp.md, "Waiting calls".
 """
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
+
+KEY_RECORDS_PROPERTY: Final = "key_records"
+"""The server property of a cluster that serves `TakeKey` and `ReleaseKey`."""
+
+_Text = Annotated[str, msgspec.Meta(max_length=4096)]
+
+
+class KeyCall(msgspec.Struct, frozen=True):
+    """The call that holds a key, or wants it.
+
+    queue: the queue to which the call is sent, or "" if it may be in any.
+    group: its message group.
+    has_result: False if a duplicate can't take its result.
+    """
+
+    task_id: _Text
+    queue: _Text
+    group: _Text = ""
+    has_result: bool = True
+
+
+class TakeKey(msgspec.Struct, tag="take-key"):
+    """Gives a unique key to a call, unless another call that exists holds it.
+
+    key: the name of the key's queue.
+    is_sent: whether the call's message exists already.
+    """
+
+    key: str
+    call: KeyCall
+    ttl_ms: Annotated[int, msgspec.Meta(gt=0, lt=2**53)]
+    is_sent: bool = False
+
+
+class KeyStatus(msgspec.Struct, tag="key-status"):
+    """The reply to `TakeKey`.
+
+    status: with "held", the call has the key. With "taken", `holder` has it. With "sending", its
+        holder is still being sent, so ask again. With "marked", a marker names its holder.
+    recorded_ms: with "held", how long the key stays with the call without a marker.
+    """
+
+    status: Literal["held", "taken", "sending", "marked"]
+    holder: KeyCall | None = None
+    recorded_ms: int = 0
+
+
+class ReleaseKey(msgspec.Struct, tag="release-key"):
+    """Deletes a key, unless another call holds it.
+
+    unless_sent: keep the key if its call exists.
+    """
+
+    key: str
+    task_id: str
+    unless_sent: bool = False
+
+
+class ReleasedKey(msgspec.Struct, tag="released-key"):
+    """The reply to `ReleaseKey`."""
 
 
 class CheckKey(msgspec.Struct, tag="check-key"):
@@ -26,3 +86,7 @@ class CheckedKey(msgspec.Struct, tag="checked-key"):
     """The reply to `CheckKey`. With "other", another call holds the key."""
 
     status: Literal["taken", "free", "other"]
+
+
+Request = CheckKey | ReleaseKey | TakeKey
+Reply = CheckedKey | KeyStatus | ReleasedKey

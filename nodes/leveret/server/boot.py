@@ -62,7 +62,7 @@ from leveret.management.operations.task_queues import TaskQueues
 from leveret.management.task_services.abandoned_chords import ChordCleaner
 from leveret.management.task_services.revocations.confirmation import report_when_confirmed
 from leveret.management.task_services.revocations.requests import serve_revocations
-from leveret.management.task_services.waiting_calls.requests import serve_waiting_calls
+from leveret.management.task_services.waiting_calls.requests import ClusterKeyInspector
 from leveret.management.task_services.workflows.cleaner import RunCleaner
 from leveret.management.task_services.workflows.expiry import is_replaceable_run
 from leveret.management.task_services.workflows.revoked_steps import serve_revoked_steps
@@ -740,7 +740,7 @@ def _build_context(
         endpoints=endpoints,
     )
     services.serve_revocations = partial(serve_revocations, context)
-    services.serve_waiting_calls = partial(serve_waiting_calls, context)
+    services.key_inspector = ClusterKeyInspector(context)
     services.is_replaceable_run = partial(is_replaceable_run, context)
     services.read_run_state = RunStateReader(context)
     return context

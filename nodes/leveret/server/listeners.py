@@ -309,6 +309,7 @@ def _server_info(config: NodeConfig, stack: ConsensusStack) -> ServerInfo:
             for address in node.addresses
         ),
         sync_time_s=lambda: stack.journal.sync_time_s,
+        data_format=lambda: model.format,
         channel_max=config.amqp.channel_max,
         frame_max=config.amqp.frame_max,
         heartbeat_s=config.amqp.heartbeat_s,

@@ -205,6 +205,7 @@ _CONSUMERS = {
         _consume(QUEUE, _OWNER | {"x-leveret-owner-grace": 1}, exclusive=True)
     ),
 }
+_TAKE_KEY = waiting_calls.TakeKey("celery.unique.x", waiting_calls.KeyCall("call", QUEUE), 60_000)
 _REVOKE = revocations.Revoke(["earlier"])
 _REQUESTS = {
     "watch": _reads(_request(key_watches.Watch("c", 1, [(b"1", 0)])), _WATCH),
@@ -223,6 +224,8 @@ _REQUESTS = {
     "look-up-revocations": _reads(_request(revocations.LookUp(["call"]))),
     "list-revoked-hashes": _reads(_request(revocations.ListHashes(0, 10))),
     "check-key": _reads(_request(waiting_calls.CheckKey("celery.unique.x", "call", ""))),
+    "take-key": _amqp(_request(_TAKE_KEY)),
+    "release-key": _second(_TAKE_KEY, waiting_calls.ReleaseKey(_TAKE_KEY.key, "call")),
     "run-state": _reads(_request(run_states.GetRunState(history_queue_name("x", "x")))),
 }
 

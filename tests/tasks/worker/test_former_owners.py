@@ -69,7 +69,10 @@ async def test_only_the_new_owners_result_counts(shop, shape, ending, ends_while
 @pytest.mark.parametrize(
     "method", [b"\x00\x32\x00\x0a", b"\x00\x32\x00\x28"], ids=["declare", "delete"]
 )
-async def test_an_interrupted_release_leaves_the_unique_key_to_the_new_owner(shop, method):
+async def test_an_interrupted_release_leaves_the_unique_key_to_the_new_owner(shop, scheme, method):
+    if scheme != "fallback":
+        method = b"release-key"
+
     def call():
         return shop.ship.s().set(unique_key="order")
 

@@ -21,6 +21,7 @@ from leveret.broker.connection_counts import ConnectionCounts
 from leveret.broker.direct_reply_to import RETURN_QUEUE, ReplyRouter
 from leveret.broker.directory import ActorDirectory
 from leveret.broker.exchange import ExchangeActor, RoutingState
+from leveret.broker.key_records import KeyInspector
 from leveret.broker.policies.system_queues import declared_kind
 from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.drops import RecentDrops
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
     from leveret.broker.routing.router import RouterRegistry
     from leveret.broker.tracing.spans import SpanCollector
     from leveret.catalog import Catalog
-    from leveret.extensions import revocations, waiting_calls
+    from leveret.extensions import revocations
     from leveret.extensions.run_states import GetRunState, RunState
 
 
@@ -91,6 +92,7 @@ class BrokerServices:
         "events",
         "firehose",
         "is_replaceable_run",
+        "key_inspector",
         "lapses",
         "last_messages",
         "links",
@@ -110,7 +112,6 @@ class BrokerServices:
         "reply_router",
         "routers",
         "serve_revocations",
-        "serve_waiting_calls",
         "sync_barrier",
         "system_publisher",
         "system_queues",
@@ -231,9 +232,7 @@ class BrokerServices:
             Callable[[str, revocations.Request], Awaitable[revocations.Reply]] | None
         ) = None
         """Gets a virtual host and a request. The node sets it, because this needs all nodes."""
-        self.serve_waiting_calls: (
-            Callable[[str, waiting_calls.CheckKey], Awaitable[waiting_calls.CheckedKey]] | None
-        ) = None
+        self.key_inspector: KeyInspector | None = None
         self.accepts_confirmed_acks = True
         self.pending_confirmed_acks = 0
         """The number of consumer acknowledgements that will be confirmed once they are

@@ -11,6 +11,8 @@ from leveret.extensions import key_watches
 from leveret.extensions.resumption import RESUMABLE_PROPERTY
 from leveret.extensions.revocations import REVOCATIONS_PROPERTY
 from leveret.extensions.run_states import RUN_STATES_PROPERTY
+from leveret.extensions.waiting_calls import KEY_RECORDS_PROPERTY
+from leveret.transport import Format
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
@@ -53,6 +55,7 @@ class ServerInfo:
         cluster_name: Callable[[], str],
         addresses: Callable[[], Iterable[str]],
         sync_time_s: Callable[[], float],
+        data_format: Callable[[], int],
         channel_max: int,
         frame_max: int,
         heartbeat_s: int,
@@ -66,6 +69,7 @@ class ServerInfo:
         """
         self._addresses = addresses
         self._sync_time_s = sync_time_s
+        self._data_format = data_format
         self._cluster_name = cluster_name
         self._properties: dict[str, Value] = {
             "copyright": "Copyright (c) the authors of Leveret",
@@ -99,6 +103,7 @@ class ServerInfo:
             "disk_sync_us": round(self._sync_time_s() * 1e6),
             "stream_keys": True,
             key_watches.SERVER_PROPERTY: True,
+            KEY_RECORDS_PROPERTY: self._data_format() >= Format.KEY_RECORDS,
             OWNERS_PROPERTY: True,
             RESUMABLE_PROPERTY: True,
             RUN_STATES_PROPERTY: True,

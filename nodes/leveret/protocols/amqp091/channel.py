@@ -26,6 +26,7 @@ from leveret.broker.channels.operations import (
     owners,
     queues,
     sessions,
+    waiting_calls,
 )
 from leveret.broker.channels.operations.names import no_queue_error
 from leveret.broker.channels.owner_checks import parse_owner
@@ -434,6 +435,8 @@ class Amqp091Channel(Channel):
         self._write(spec.BasicCancelOk(consumer_tag=tag))
 
     async def _get(self, method: spec.BasicGet) -> Method | None:
+        if method.queue.startswith(KEY_QUEUE_PREFIX):
+            await waiting_calls.mark_for_reader(self, method.queue)
         result = await consumers.get_message(self, method.queue, no_ack=method.no_ack)
         if result is None:
             return spec.BasicGetEmpty()

@@ -661,19 +661,18 @@ class Beat:
         key = None
         if unique.may_have_key(self.app, call):
             key = unique.key_to_acquire(self.app, batch, call)
-        if key is not None and (
-            holder := await transport.run_operation(
-                lambda channel: unique_keys.acquire_key(channel, key.name, id_)
-            )
-        ):
-            log.info(
-                "skipped the periodic task %s, because task %s has the same unique key and has "
-                "not finished yet",
-                logged_name(entry),
-                holder.id,
-            )
-            return
-        marker = None if key is None else key.sent_marker_batch(batch.messages[-1])
+        marker = None
+        if key is not None:
+            found = await transport.run_operation(partial(key.take, call=batch.messages[-1]))
+            if isinstance(found, unique_keys.KeyHolder):
+                log.info(
+                    "skipped the periodic task %s, because task %s has the same unique key and "
+                    "has not finished yet",
+                    logged_name(entry),
+                    found.id,
+                )
+                return
+            marker = key.sent_marker_batch(batch.messages[-1], found)
         publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
         notify_published = after_publish_notifier(batch)
         events = OutgoingBatch(sent_events(self.app, batch.messages))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import datetime
-from typing import TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 from leveret.amqp.fields import Value
 from leveret.client import (
@@ -32,6 +32,8 @@ T = TypeVar("T")
 Operation: TypeAlias = Callable[["OperationChannel"], Coroutine[object, None, T]]
 AnyMessage: TypeAlias = Message | blocking.Message
 AnyDeliveries: TypeAlias = Deliveries | blocking.Deliveries
+IDLE_CHANNELS_MAX: Final = 8
+"""How many channels stay open for later lookups. Opening one costs the node as much as a lookup."""
 
 
 class OperationChannel:
@@ -44,6 +46,8 @@ class OperationChannel:
         assert owner is None or isinstance(channel, Channel)
         self._channel = channel
         self._owner = owner
+        self.is_reusable = False
+        """An operation sets this if it leaves nothing on the channel, which then stays open."""
 
     @property
     def capabilities(self) -> Capabilities:

@@ -15,10 +15,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from leveret.client import ClientError, ConnectionClosed, TimedOut
 from leveret.client.type_tags import fields_of
+from leveret.extensions.waiting_calls import KeyCall, TakeKey
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.config import dialects
 from leveret.tasks.config.task_options import TaskOptions
@@ -33,13 +35,14 @@ from leveret.tasks.transport.unique_keys import (
     KEY_TTL_HEADER,
     KEY_TTL_MAX_S,
     CallPlace,
+    HeldKey,
     KeyHolder,
-    acquire_key,
     check_key_option,
     key_queue_name,
     key_value,
     marker_batch,
     release_key,
+    take_key,
 )
 
 from .argument_forms import forms_in
@@ -75,11 +78,21 @@ class UniqueKey:
     ttl_ms: int
     raise_on_duplicate: bool = False
 
-    def sent_marker_batch(self, call: OutgoingMessage) -> OutgoingBatch:
-        """Return a batch with the marker message that records that `call` has been sent."""
-        queue = ANY_QUEUE if call.exchange else call.routing_key
-        group = str((call.properties.headers or {}).get(GROUP_HEADER, ""))
-        return marker_batch(self.name, self.task_id, self.ttl_ms, CallPlace(queue, group))
+    async def take(self, channel: OperationChannel, call: OutgoingMessage) -> HeldKey | KeyHolder:
+        """Take the key for a call that is about to be sent, or return the call that holds it."""
+        claimant = KeyCall(self.task_id, *_place_of(call))
+        return await take_key(channel, TakeKey(self.name, claimant, self.ttl_ms))
+
+    def sent_marker_batch(self, call: OutgoingMessage, held: HeldKey) -> OutgoingBatch | None:
+        """Return the marker that records that `call` has been sent, if the key needs one."""
+        if held.recorded_ms >= self.ttl_ms:
+            return None
+        return marker_batch(self.name, self.task_id, self.ttl_ms, _place_of(call))
+
+
+def _place_of(call: OutgoingMessage) -> CallPlace:
+    queue = ANY_QUEUE if call.exchange else call.routing_key
+    return CallPlace(queue, str((call.properties.headers or {}).get(GROUP_HEADER, "")))
 
 
 def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult) -> AnyResult:
@@ -91,8 +104,7 @@ def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResul
         OperationalError: the broker didn't confirm the call.
         DuplicateTaskError: the key is held, and `raise_on_duplicate` is set.
     """
-    marker = key.sent_marker_batch(batch.messages[-1])
-    with _Claim(app, key, marker) as claim:
+    with _Claim(app, key, batch.messages[-1]) as claim:
         holder = app._transports.for_thread().run_operation(claim.acquire)
         if holder is not None and holder.has_result:
             return handle_duplicate(app, result, key, holder.id)
@@ -103,9 +115,9 @@ def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResul
                 app._transports.for_thread().run_operation(claim.release)
             raise
         claim.is_sent = True
-        if holder is None:
+        if claim.marker is not None:
             with suppress(OperationalError):  # the task is sent, and its worker verifies the key
-                app._sender.publish(marker)
+                app._sender.publish(claim.marker)
     return result
 
 
@@ -113,8 +125,7 @@ async def send_unique_async(
     app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
 ) -> AnyResult:
     """Send a task if its unique key is free. This is the async version of `send_unique`."""
-    marker = key.sent_marker_batch(batch.messages[-1])
-    with _Claim(app, key, marker) as claim:
+    with _Claim(app, key, batch.messages[-1]) as claim:
         holder = await app._transports.for_loop().run_operation_async(
             claim.acquire, must_finish=True
         )
@@ -129,19 +140,21 @@ async def send_unique_async(
                 )
             raise
         claim.is_sent = True
-        if holder is None:
+        if claim.marker is not None:
             with suppress(OperationalError):
-                await app._sender.publish_async(marker)
+                await app._sender.publish_async(claim.marker)
     return result
 
 
 class _Claim:
     """One call's hold on its key. If the call is cancelled, the key is freed in the background."""
 
-    def __init__(self, app: App, key: UniqueKey, marker: OutgoingBatch) -> None:
+    def __init__(self, app: App, key: UniqueKey, call: OutgoingMessage) -> None:
         self._app = app
         self._key = key
-        (self._marker,) = marker.messages
+        self._call = call
+        self.marker: OutgoingBatch | None = None
+        """What to publish after the call, if the key needs it."""
         self._is_held: Future[bool] = Future()
         """Cancelled if the caller leaves while the key is still being acquired."""
         self.is_sent = False
@@ -158,11 +171,17 @@ class _Claim:
             return
         if isinstance(error, OperationalError):
             return  # the broker is away, or the key is released already
-        operation = self._mark_as_sent if self.is_sent else self.release
-        self._app._transports.for_loop().start_operation(operation, must_finish=True)
+        transport = self._app._transports.for_loop()
+        if not self.is_sent:
+            transport.start_operation(self.release, must_finish=True)
+        elif self.marker is not None:
+            transport.start_operation(partial(_publish_marker, self.marker), must_finish=True)
 
     async def acquire(self, channel: OperationChannel) -> KeyHolder | None:
-        holder = await acquire_key(channel, self._key.name, self._key.task_id)
+        found = await self._key.take(channel, self._call)
+        holder = found if isinstance(found, KeyHolder) else None
+        if isinstance(found, HeldKey):
+            self.marker = self._key.sent_marker_batch(self._call, found)
         try:
             self._is_held.set_result(holder is None)
         except InvalidStateError:
@@ -171,12 +190,13 @@ class _Claim:
         return holder
 
     async def release(self, channel: OperationChannel) -> None:
-        # The task may have been sent after all. Its worker marks the key when the task starts.
-        await release_key(channel, self._key.name, self._key.task_id, unless_marked=True)
+        # The task may have been sent after all. Its worker verifies the key when the task starts.
+        await release_key(channel, self._key.name, self._key.task_id, unless_sent=True)
 
-    async def _mark_as_sent(self, channel: OperationChannel) -> None:
-        marker = self._marker
-        await channel.publish(marker.body, marker.routing_key, properties=marker.properties)
+
+async def _publish_marker(batch: OutgoingBatch, channel: OperationChannel) -> None:
+    (marker,) = batch.messages
+    await channel.publish(marker.body, marker.routing_key, properties=marker.properties)
 
 
 def _is_refusal(error: OperationalError) -> bool:

@@ -42,7 +42,7 @@ from leveret.client.reconnect import BACKOFF_MIN_S
 from leveret.common.backoff import Backoff
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.message import RESENT_HEADER
-from leveret.tasks.protocol.operations import Operation, OperationChannel
+from leveret.tasks.protocol.operations import IDLE_CHANNELS_MAX, Operation, OperationChannel
 from leveret.tasks.protocol.routing import Queue
 
 from .background import BackgroundTasks
@@ -139,23 +139,35 @@ class AsyncTransport:
         self._planner = PublishPlanner()
         self._numbered_channels: list[Channel] = []
         """Idle channels for batches with reserved numbers. Other messages would use those up."""
+        self._idle_channels: list[Channel] = []
+        """Channels that operations have left as they found them."""
         self.background = BackgroundTasks()
 
     async def run_operation(self, operation: Operation[T]) -> T:
-        """Run a multi-step operation on a new channel, and return its result.
+        """Run a multi-step operation on a channel of its own, and return its result.
 
         Raises:
             ClientError: the operation failed.
         """
-        channel = self.connection.channel()
-        open_nowait(channel)
+        if self._idle_channels:
+            channel = self._idle_channels.pop()
+        else:
+            channel = self.connection.channel()
+            open_nowait(channel)
+        is_kept = False
         try:
-            return await operation(OperationChannel(channel))
+            lent = OperationChannel(channel)
+            result = await operation(lent)
+            is_kept = lent.is_reusable and len(self._idle_channels) < IDLE_CHANNELS_MAX
         except trio.Cancelled:  # on trio, `close` would outlast the caller's timeout
             close_nowait(channel)
             raise
         finally:
-            await channel.close()
+            if is_kept:
+                self._idle_channels.append(channel)
+            else:
+                await channel.close()
+        return result
 
     async def declare(self, queue: Queue) -> None:
         """Declare a queue, unless this transport has already declared it."""

@@ -44,7 +44,7 @@ from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.deadlines import Deadline
 from leveret.tasks.protocol.message import RESENT_HEADER
-from leveret.tasks.protocol.operations import Operation, OperationChannel
+from leveret.tasks.protocol.operations import IDLE_CHANNELS_MAX, Operation, OperationChannel
 from leveret.tasks.protocol.routing import Exchange, Queue
 from leveret.tasks.results.direct_reply import DirectReplyReceiver
 from leveret.tasks.results.queue import (
@@ -78,8 +78,6 @@ log = logging.getLogger("leveret.tasks.link")
 T = TypeVar("T")
 RETRY_DELAY_S: Final = 0.5
 """The delay before a request is retried."""
-IDLE_CHANNELS_MAX: Final = 8
-"""How many channels stay open for later lookups. Opening one costs the node as much as a lookup."""
 WRITE_MESSAGES_MAX: Final = 100
 """The maximum number of messages in one socket write. Larger writes would hold up other threads'
 calls."""
@@ -237,12 +235,10 @@ class BlockingTransport(Transport):
         return self._connection
 
     def run_operation(self, operation: Operation[T]) -> T:
-        with self.channel() as channel:
-            try:
-                return run_blocking(operation(OperationChannel(channel)))
-            except ClientError as error:
-                _close_after(error, channel)
-                raise self._to_operational_error(error) from error
+        try:
+            return self._run_on_channel(operation, is_reusable=False)
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
 
     async def run_operation_async(self, operation: Operation[T], *, must_finish: bool = False) -> T:
         del must_finish  # nothing cancels a thread
@@ -259,9 +255,8 @@ class BlockingTransport(Transport):
         del must_finish
         _start_thread(partial(self.run_operation, operation))
 
-    @contextmanager
-    def _borrow_channel(self) -> Generator[Channel]:
-        """Lend an open channel. It is closed if the block fails, which cancels its consumers."""
+    def _run_on_channel(self, operation: Operation[T], *, is_reusable: bool) -> T:
+        """Lend an open channel. A failure closes it, which cancels its consumers."""
         self._check_connection()
         if self._pid != os.getpid():
             self._reset()
@@ -271,15 +266,17 @@ class BlockingTransport(Transport):
         except IndexError:
             channel = self.channel()
             idle = self._idle_channels  # it may have connected
+        lent = OperationChannel(channel)
         try:
-            yield channel
+            result = run_blocking(operation(lent))
         except BaseException as error:
             _close_after(error, channel)
             raise
-        if len(idle) < IDLE_CHANNELS_MAX:
+        if (is_reusable or lent.is_reusable) and len(idle) < IDLE_CHANNELS_MAX:
             idle.append(channel)
         else:
             channel.close()
+        return result
 
     def run_on_idle_channel(self, operation: Operation[T]) -> T:
         """Run an operation that leaves its channel as it found it, and that may be repeated.
@@ -287,12 +284,7 @@ class BlockingTransport(Transport):
         Raises:
             OperationalError: the operation failed.
         """
-
-        def run() -> T:
-            with self._borrow_channel() as channel:
-                return run_blocking(operation(OperationChannel(channel)))
-
-        return self._retry_until_quorum(run)
+        return self._retry_until_quorum(partial(self._run_on_channel, operation, is_reusable=True))
 
     run_deletion = run_on_idle_channel
 

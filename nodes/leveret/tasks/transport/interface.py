@@ -37,7 +37,7 @@ class Transport(Protocol):
         """Like `send`, for trio and asyncio."""
 
     def run_operation(self, operation: Operation[T]) -> T:
-        """Run an operation on a new channel, and return its result."""
+        """Run an operation on a channel of its own, and return its result."""
 
     async def run_operation_async(self, operation: Operation[T], *, must_finish: bool = False) -> T:
         """Like `run_operation`. With `must_finish`, it continues if the caller is cancelled."""

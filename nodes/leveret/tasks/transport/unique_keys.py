@@ -7,6 +7,9 @@ a caller that is still sending or has died, so others take it over after a short
 
 The marker of a call also names the call's queue. Whoever finds the key taken asks the broker
 whether that call still exists, so a key doesn't outlast a call that was purged or dropped.
+
+Leveret does all this in one request, and records the call in the key's arguments instead of a first
+marker (`broker/key_records.py`). Such a key gets a marker only if its call moves or lasts longer.
 """
 
 from __future__ import annotations
@@ -17,12 +20,16 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from leveret.amqp.fields import Table
-from leveret.amqp.system_queues import system_mark
 from leveret.client import NotFound, PreconditionFailed, Properties, Queue
-from leveret.extensions.waiting_calls import CheckedKey, CheckKey
+from leveret.extensions.waiting_calls import (
+    CheckedKey,
+    CheckKey,
+    KeyStatus,
+    ReleasedKey,
+    ReleaseKey,
+    TakeKey,
+)
 from leveret.task_protocol import locks
-from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.operations import OperationChannel
@@ -38,20 +45,12 @@ KEY_HEADER: Final = locks.KEY_HEADER
 KEY_TTL_HEADER: Final = "x-unique-for"
 """The task header with the key's time to live, in milliseconds."""
 KEY_TTL_MAX_S: Final = 7 * 86_400.0
-KEY_IDLE_EXPIRY_MS: Final = 45 * 86_400_000
-"""An unused key's queue expires after this time."""
-MARKER_TIMEOUT_S: Final = 5.0
-"""How long other callers wait for a key's marker message before they take the key over.
-
-If the key's holder takes longer to send its task, it may lose the key. Then both tasks run, one
-after the other."""
+KEY_IDLE_EXPIRY_MS: Final = locks.KEY_IDLE_EXPIRY_MS
+MARKER_TIMEOUT_S: Final = locks.MARKER_TIMEOUT_S
 MARKER_POLL_INTERVAL_S: Final = 0.05
 """How often a competing caller checks for the marker."""
 ANY_QUEUE: Final = ""
 """Stands for the queue of a call that an exchange routes."""
-_QUEUE_HEADER: Final = "x-call-queue"
-_GROUP_HEADER: Final = "x-call-group"
-_NO_RESULT_HEADER: Final = "x-call-without-result"
 
 
 class CallPlace(NamedTuple):
@@ -74,51 +73,97 @@ class KeyHolder(NamedTuple):
     has_result: bool = True
 
 
+class HeldKey(NamedTuple):
+    """A key that a call has taken.
+
+    recorded_ms: how long the call keeps it without a marker.
+    """
+
+    recorded_ms: int = 0
+
+
+async def take_key(channel: OperationChannel, request: TakeKey) -> HeldKey | KeyHolder:
+    """Take a unique key for a call, or return the call that holds it."""
+    if not channel.capabilities.key_records:
+        return await acquire_key(channel, request.key, request.call.task_id) or HeldKey()
+    markers = _MarkerReader(channel, request.key, KEY_IDLE_EXPIRY_MS)
+    channel.is_reusable = True
+    while True:
+        reply = await channel.request(request, KeyStatus)
+        if reply.status == "held":
+            return HeldKey(reply.recorded_ms)
+        if (call := reply.holder) is not None:
+            return KeyHolder(call.task_id, CallPlace(call.queue, call.group), call.has_result)
+        if reply.status == "sending":
+            await channel.sleep(MARKER_POLL_INTERVAL_S)
+        elif (holder := await markers.find_holder()) is not None:
+            return holder
+
+
 async def acquire_key(
     channel: OperationChannel, key: str, id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS
 ) -> KeyHolder | None:
-    """Acquire a key for the task `id_`. Return None, or the task that holds it.
+    """Declare a key's queue for `id_`, who must then mark it. Return None, or the key's holder.
 
     idle_ms: how long the broker keeps a key that nobody uses.
     """
-    waited_s = 0.0
-    stale_holder = None
-    while True:
-        if await declare_key_queue(channel, key, id_, idle_ms):
-            return None
+    markers = _MarkerReader(channel, key, idle_ms)
+    while not await declare_key_queue(channel, key, id_, idle_ms):
+        if (holder := await markers.find_holder()) is not None:
+            return holder
+    return None
+
+
+class _MarkerReader:
+    """Learns from a key's markers who holds it, during one attempt to take it."""
+
+    def __init__(self, channel: OperationChannel, key: str, idle_ms: int) -> None:
+        self._channel = channel
+        self._key = key
+        self._idle_ms = idle_ms
+        self._waited_s = 0.0
+        self._stale_holder: str | None = None
+
+    async def find_holder(self) -> KeyHolder | None:
+        """Return the key's holder, or None if it is worth trying to take the key again."""
+        channel = self._channel
         try:
-            marker = await channel.get(key)
+            marker = await channel.get(self._key)
         except NotFound:
-            continue
+            return None
         if marker is None:  # not sent yet, or another caller has fetched it
-            if waited_s >= MARKER_TIMEOUT_S:
-                waited_s = 0.0
-                with suppress(PreconditionFailed):  # the marker has just arrived
-                    await channel.delete_queue(key, if_empty=True)
-                continue
-            await channel.sleep(MARKER_POLL_INTERVAL_S)
-            waited_s += MARKER_POLL_INTERVAL_S
-            continue
+            await self._wait_for_marker()
+            return None
         holder = _read_marker(marker.properties)
-        if holder.id == stale_holder:
+        if holder.id == self._stale_holder:
             # The marker is stale: before it arrived, its task finished and another task took the
             # key.
             await channel.ack(marker)
-            continue
+            return None
         await channel.nack(marker)
-        status = await _check_holder(channel, key, holder, idle_ms)
+        status = await _check_holder(channel, self._key, holder, self._idle_ms)
         if status == "taken":
             return holder
         # The marker is stale, unless the key has changed hands just now.
-        stale_holder = holder.id if status == "other" else None
+        self._stale_holder = holder.id if status == "other" else None
+        return None
+
+    async def _wait_for_marker(self) -> None:
+        if self._waited_s >= MARKER_TIMEOUT_S:
+            self._waited_s = 0.0
+            with suppress(PreconditionFailed):  # the marker has just arrived
+                await self._channel.delete_queue(self._key, if_empty=True)
+        else:
+            await self._channel.sleep(MARKER_POLL_INTERVAL_S)
+            self._waited_s += MARKER_POLL_INTERVAL_S
 
 
 def _read_marker(marker: Properties) -> KeyHolder:
     headers = marker.headers or {}
     place = None
-    if _QUEUE_HEADER in headers:
-        place = CallPlace(str(headers[_QUEUE_HEADER]), str(headers.get(_GROUP_HEADER)))
-    return KeyHolder(str(marker.correlation_id), place, _NO_RESULT_HEADER not in headers)
+    if locks.QUEUE_HEADER in headers:
+        place = CallPlace(str(headers[locks.QUEUE_HEADER]), str(headers.get(locks.GROUP_HEADER)))
+    return KeyHolder(str(marker.correlation_id), place, locks.NO_RESULT_HEADER not in headers)
 
 
 async def _check_holder(
@@ -142,12 +187,15 @@ async def release_key(
     id_: str,
     idle_ms: int = KEY_IDLE_EXPIRY_MS,
     *,
-    unless_marked: bool = False,
+    unless_sent: bool = False,
 ) -> None:
     """Release a key, unless another task holds it."""
-    if await declare_key_queue(channel, key, id_, idle_ms):
+    if channel.capabilities.key_records:
+        await channel.request(ReleaseKey(key, id_, unless_sent), ReleasedKey)
+        channel.is_reusable = True
+    elif await declare_key_queue(channel, key, id_, idle_ms):
         with suppress(PreconditionFailed):  # it has a marker
-            await channel.delete_queue(key, if_empty=unless_marked)
+            await channel.delete_queue(key, if_empty=unless_sent)
 
 
 async def remove_late_marker(
@@ -179,18 +227,9 @@ async def declare_key_queue(
     check_only: raise NotFound if the key is free. Brokers without `x-compare` always return the
         queue.
     """
-    # The queue is the lock, and its dead-letter routing key names the task that holds the lock.
-    # Brokers refuse a declaration with a different routing key, so no other task can acquire it.
-    # That argument requires a dead-letter exchange. The one named here doesn't exist, so messages
-    # that expire in this queue are dropped.
-    arguments: Table = {
-        "x-queue-type": "classic",
-        "x-expires": idle_ms,
-        "x-dead-letter-exchange": KEY_QUEUE_PREFIX,
-        locks.OWNER_ARGUMENT: locks.owner_hash(id_),
-        **system_mark("lock"),
-        **({"x-compare": True} if check_only else {}),
-    }
+    arguments = locks.lock_arguments(id_, idle_ms)
+    if check_only:
+        arguments["x-compare"] = True
     try:
         queue = await channel.declare_queue(key, passive=check_only, arguments=arguments)
     except PreconditionFailed as error:
@@ -205,12 +244,7 @@ def marker_batch(
     key: str, id_: str, ttl_ms: int, place: CallPlace, *, has_result: bool = True
 ) -> OutgoingBatch:
     """Return the marker message, which records that a key's task has been sent, and where."""
-    headers: Table = {_QUEUE_HEADER: place.queue, _GROUP_HEADER: place.group}
-    if not has_result:
-        headers[_NO_RESULT_HEADER] = True
-    properties = Properties(
-        delivery_mode=2, expiration=str(ttl_ms), correlation_id=id_, headers=headers
-    )
+    properties = locks.marker_properties(id_, ttl_ms, *place, has_result=has_result)
     return OutgoingBatch([OutgoingMessage("", key, properties, b"")])
 
 

@@ -25,7 +25,7 @@ _HANDLERS: Final[dict[type | UnionType, Handler]] = {
     Watch: key_watches.handle_request,
     resumption.Request: sessions.handle_request,
     revocations.Request: revoked_calls.handle_request,
-    waiting_calls.CheckKey: waiting_call_requests.handle_request,
+    waiting_calls.Request: waiting_call_requests.handle_request,
 }
 """Each handler checks the user's permissions itself."""
 

@@ -14,8 +14,10 @@ from typing import Final
 import trio
 
 from leveret.amqp import Properties
+from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.errors import AmqpError
-from leveret.broker.arguments import decode_arguments
+from leveret.broker.channels.in_process import InProcessChannel, run_channel
+from leveret.broker.key_records import KeyRecord, KeyUse, is_held_by
 from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
@@ -29,10 +31,12 @@ from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
 from leveret.management.task_services.revocations.store import pass_barrier
 from leveret.management.task_services.revocations.waiting_calls import find_calls
-from leveret.task_protocol.locks import OWNER_ARGUMENT, owner_hash
+from leveret.task_protocol.locks import marker_properties
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 
 DELETE_TIMEOUT_S: Final = 3.0
+COPIED_MARKER_TTL_MS: Final = 1_000
+"""How long a marker lasts that only repeats a record. Its readers may not check for the call."""
 SETTLE_POLL_INTERVAL_S: Final = 0.02
 SETTLE_POLLS_MAX: Final = 50
 """A dead letter may wait for its target for any time."""
@@ -48,14 +52,11 @@ async def check_key(context: NodeContext, vhost: str, request: CheckKey) -> Chec
     if lock is None or not lock.name.startswith(KEY_QUEUE_PREFIX):
         return CheckedKey("free")
     id_ = request.task_id
-    if decode_arguments(lock.arguments).get(OWNER_ARGUMENT) != owner_hash(id_):
+    if not is_held_by(lock, id_):
         return CheckedKey("other")
     # The message comes first, because a worker announces a call before it acknowledges it early.
-    for queue in await _queues_to_search(context, vhost, request):
-        if await call_queue_leader(
-            context, queue, has_local_call, task_id=id_, counts_dead_letters=bool(request.queue)
-        ):
-            return CheckedKey("taken")
+    if await _has_message(context, vhost, id_, request.queue):
+        return CheckedKey("taken")
     if await call_queue_leader(context, lock, is_announced_locally, task_id=id_):
         return CheckedKey("taken")
     try:
@@ -66,13 +67,62 @@ async def check_key(context: NodeContext, vhost: str, request: CheckKey) -> Chec
     return CheckedKey("free")
 
 
-async def _queues_to_search(context: NodeContext, vhost: str, request: CheckKey) -> list[Queue]:
+async def find_use(context: NodeContext, lock: Queue, record: KeyRecord | None) -> KeyUse:
+    """Return what keeps a key, if anything does.
+
+    Raises:
+        OperationError: a leader hasn't answered.
+    """
+    call = record.call if record and record.remaining_ms(context.services.now_ms()) else None
+    if call is None:
+        has_markers = await call_queue_leader(context, lock, has_local_markers)
+        return "marked" if has_markers else "expired"
+    # The message comes first, because a worker marks or announces a call before its message leaves.
+    has_message = await _has_message(context, lock.vhost, call.task_id, call.queue)
+    if await call_queue_leader(context, lock, has_local_markers):
+        return "marked"
+    if has_message or await call_queue_leader(
+        context, lock, is_announced_locally, task_id=call.task_id
+    ):
+        return "taken"
+    return "absent"
+
+
+async def copy_to_marker(context: NodeContext, lock: Queue, record: KeyRecord) -> None:
+    """Give a key a short-lived marker, if it has none and its call exists.
+
+    Raises:
+        OperationError: a leader hasn't answered.
+    """
+    if await find_use(context, lock, record) != "taken":
+        return
+    call = record.call
+    properties = marker_properties(
+        call.task_id, COPIED_MARKER_TTL_MS, call.queue, call.group, has_result=call.has_result
+    )
+    marker = encode_record(encode_route("", lock.name), properties.encode(0), b"")
+    async with run_channel(InProcessChannel(context.services, lock.vhost, "")) as channel:
+        await channel.store_as_node(lock.name, [marker])  # if this fails, the reader asks again
+
+
+async def _has_message(context: NodeContext, vhost: str, task_id: str, queue_name: str) -> bool:
+    for queue in await _queues_to_search(context, vhost, task_id, queue_name):
+        if await call_queue_leader(
+            context, queue, has_local_call, task_id=task_id, counts_dead_letters=bool(queue_name)
+        ):
+            return True
+    return False
+
+
+async def _queues_to_search(
+    context: NodeContext, vhost: str, task_id: str, queue_name: str
+) -> list[Queue]:
     model = context.catalog.model
-    if request.queue:
-        queue = model.queue(vhost, request.queue)
+    if queue_name:
+        queue = model.queue(vhost, queue_name)
         return [] if queue is None or is_stream(queue) else [queue]
-    found = await find_calls(context, vhost, [request.task_id], "find")
-    uids = found.queues.get(request.task_id, ())
+    found = await find_calls(context, vhost, [task_id], "find")
+    uids = found.queues.get(task_id, ())
     if not (uids or found.is_complete):
         raise OperationError("unavailable", "not all nodes have searched their queues")
     return list(filter(None, map(model.queue_by_uid, uids)))
@@ -125,6 +175,14 @@ def _is_live_call(
         if datetime.fromisoformat(str(headers.get("expires"))).timestamp() * 1000 <= now_ms:
             return False
     return not 0 < message.expires_ms <= now_ms
+
+
+@operation(name="node has_markers")
+async def has_local_markers(context: NodeContext, uid: int) -> bool:
+    """Return whether a key's queue that this node leads has messages."""
+    await pass_barrier(context, uid)
+    state = context.services.queue_state(uid)
+    return bool(state and state.live_count)
 
 
 @operation(name="node is_call_announced")

@@ -1,36 +1,51 @@
-"""Repeats the check of a unique key through an election."""
+"""Repeats the questions about a unique key through an election."""
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar
 
 import trio
 
 from leveret.amqp import errors
 from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
-from leveret.extensions import waiting_calls
+from leveret.broker.key_records import KeyRecord, KeyUse
+from leveret.catalog.model import Queue
+from leveret.extensions.waiting_calls import CheckedKey, CheckKey
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.leaders import LeaderTooOld
 
-from .keys import check_key
+from .keys import check_key, copy_to_marker, find_use
+
+T = TypeVar("T")
 
 RETRY_DELAY_S: Final = 0.1
 
 
-async def serve_waiting_calls(
-    context: NodeContext, vhost: str, request: waiting_calls.CheckKey
-) -> waiting_calls.CheckedKey:
-    """Answer a client.
+class ClusterKeyInspector:
+    """The node's `KeyInspector`."""
 
-    Raises:
-        AmqpError: 406 if a queue's leader lacks the request, 404 if it gives no answer.
-    """
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+
+    async def check(self, vhost: str, request: CheckKey) -> CheckedKey:
+        return await _until_answered(partial(check_key, self._context, vhost, request))
+
+    async def find_use(self, lock: Queue, record: KeyRecord | None) -> KeyUse:
+        return await _until_answered(partial(find_use, self._context, lock, record))
+
+    async def mark(self, lock: Queue, record: KeyRecord) -> None:
+        await _until_answered(partial(copy_to_marker, self._context, lock, record))
+
+
+async def _until_answered(ask: Callable[[], Awaitable[T]]) -> T:
     reason = "a majority of the nodes is down or not reachable"
     with trio.move_on_after(REQUEST_TIMEOUT_S):
         while True:
             try:
-                return await check_key(context, vhost, request)
+                return await ask()
             except LeaderTooOld as error:
                 raise errors.precondition_failed(error.text) from None
             except OperationError as error:

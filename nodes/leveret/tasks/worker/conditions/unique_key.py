@@ -19,6 +19,7 @@ import trio
 
 from leveret.client import ClientError, OwnershipLost, lowlevel
 from leveret.extensions.resumption import Announce, Announced, digest_of
+from leveret.extensions.waiting_calls import KeyCall, TakeKey
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import states
@@ -37,11 +38,12 @@ from leveret.tasks.transport.unique_keys import (
     KEY_TTL_HEADER,
     KEY_TTL_MAX_S,
     CallPlace,
+    HeldKey,
     KeyHolder,
-    acquire_key,
     marker_batch,
     release_key,
     remove_late_marker,
+    take_key,
 )
 from leveret.tasks.worker.attempts.attempt import Attempt, ReceivedCall
 from leveret.tasks.worker.attempts.batched_lookup import cancel_on_interruption, lookup_channel
@@ -146,12 +148,12 @@ class UniqueKeyManager:
         request = attempt.request
         key = str(request.headers[KEY_HEADER])
         try:
-            if not await self._wait_for_key(attempt, key):
+            if (held := await self._wait_for_key(attempt, key)) is None:
                 del request.headers[KEY_HEADER]
                 return
             acks_late = attempt.facts.acks_late
             is_leveret = self._transport.connection.capabilities.is_leveret
-            has_late_marker = not acks_late
+            has_late_marker = not (acks_late or held.recorded_ms)
             if is_leveret and acks_late:
                 self._unannounced[attempt] = key
             elif is_leveret:
@@ -160,9 +162,11 @@ class UniqueKeyManager:
                 has_late_marker = not await self._transport.channel.purge_queue(key)
             # A call that is acknowledged early isn't redelivered if this worker dies.
             ttl_ms = _key_ttl_ms(request) if acks_late else RENEWED_KEY_TTL_MS
-            await self._mark(attempt, ttl_ms)
             # Only the program's own `unique_for` may free a key while its task runs.
-            if not acks_late or ttl_ms == TaskOptions.unique_for * 1000:
+            is_renewed = not acks_late or ttl_ms == TaskOptions.unique_for * 1000
+            if held.recorded_ms < (ttl_ms / 2 if is_renewed else ttl_ms):
+                await self._mark(attempt, ttl_ms)
+            if is_renewed:
                 renew = partial(self._renew_periodically, has_late_marker=has_late_marker)
                 self._background.start_soon(renew, attempt, ttl_ms, renewal)
         except ClientError as error:
@@ -174,15 +178,16 @@ class UniqueKeyManager:
             )
             await self._held_messages.requeue_after(error, RETRY_DELAY_MAX_S)
 
-    async def _wait_for_key(self, attempt: Attempt, key: str) -> bool:
-        """Wait until no other call with this key can run. Return whether this one has the key."""
+    async def _wait_for_key(self, attempt: Attempt, key: str) -> HeldKey | None:
+        """Wait until no other call with this key can run. Return None if this one goes without."""
         request = attempt.request
         line = self._lines.setdefault(key, _Line())
-        if (holder := await self._try_key(line, key, request)) is None:
-            return True
+        holder = await self._try_key(line, key, request)
+        if isinstance(holder, HeldKey):
+            return holder
         is_ordered = bool(retry_headers(request))
         if is_ordered and holder.place == _place_of(request) and holder.has_result:
-            return False  # the holder waits behind this call
+            return None  # the holder waits behind this call
         log.info(
             "task %s is waiting for task %s, which has the same unique key", request.id, holder.id
         )
@@ -194,26 +199,27 @@ class UniqueKeyManager:
         self._waiting_count += 1
         try:
             with trio.move_on_after(RETRY_DELAY_MAX_S if must_leave and can_leave else inf):
-                await self._held_messages.hold_until(partial(self._poll, line, key, request))
-                return True
+                return await self._held_messages.hold_until(partial(self._poll, line, key, request))
             raise MustWait(RETRY_DELAY_MAX_S)
         finally:
             self._waiting_count -= 1
 
-    async def _poll(self, line: _Line, key: str, request: Request) -> None:
+    async def _poll(self, line: _Line, key: str, request: Request) -> HeldKey:
         async with line.first:
-            for round_number in count(1):
+            delay_s = 0.0
+            while True:
                 line.freed = trio.Event()
-                if await self._try_key(line, key, request) is None:
-                    return
-                with trio.move_on_after(min(round_number * RETRY_DELAY_S / 4, RETRY_DELAY_MAX_S)):
+                if isinstance(held := await self._try_key(line, key, request), HeldKey):
+                    return held
+                delay_s = min(delay_s + RETRY_DELAY_S / 4, RETRY_DELAY_MAX_S)
+                with trio.move_on_after(delay_s):
                     await line.freed.wait()
 
-    async def _try_key(self, line: _Line, key: str, request: Request) -> KeyHolder | None:
+    async def _try_key(self, line: _Line, key: str, request: Request) -> HeldKey | KeyHolder:
+        call = KeyCall(request.id, *_place_of(request), has_result=not is_step(request))
+        question = TakeKey(key, call, _key_ttl_ms(request), is_sent=True)
         async with line.asking:
-            return await self._transport.run_operation(
-                lambda channel: acquire_key(channel, key, request.id)
-            )
+            return await self._transport.run_operation(partial(take_key, request=question))
 
     def _start_announcing(self, attempt: Attempt, key: str) -> trio.Event:
         """Tell the key's queue that a call without a message exists. The event says it knows."""
@@ -347,6 +353,7 @@ class UniqueKeyManager:
         try:
             if abandoned.is_running(request):
                 await self._remove_markers(call)
+                await self._mark_without_result(request, key)
                 self._background.start_soon(self._release_after_return, request, key)
             else:
                 await self._ownership.run_as_owner(
@@ -360,18 +367,22 @@ class UniqueKeyManager:
 
     async def _release_after_return(self, request: Request, key: str) -> None:
         """Let new calls with the key be sent, but not start while an abandoned function runs."""
-        place = _place_of(request)
         while abandoned.is_running(request):
-            marker = marker_batch(key, request.id, RENEWED_KEY_TTL_MS, place, has_result=False)
-            with suppress(ClientError):
-                await self._transport.send(marker)
-            with trio.move_on_after(RENEWED_KEY_TTL_MS / 3000):
+            with trio.move_on_after(RENEWED_KEY_TTL_MS / 3000) as renewal:
                 await abandoned.wait_for_return(request)
+            if renewal.cancelled_caught:
+                await self._mark_without_result(request, key)
         with suppress(ClientError):  # then the next call finds that this one is gone
             await self._transport.run_operation(
                 lambda channel: release_key(channel, key, request.id)
             )
         self._wake_line(key)
+
+    async def _mark_without_result(self, request: Request, key: str) -> None:
+        place = _place_of(request)
+        marker = marker_batch(key, request.id, RENEWED_KEY_TTL_MS, place, has_result=False)
+        with suppress(ClientError):
+            await self._transport.send(marker)
 
     def _wake_line(self, key: str) -> None:
         if (line := self._lines.get(key)) is not None:

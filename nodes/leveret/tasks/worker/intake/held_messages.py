@@ -6,7 +6,7 @@ stops requeues them.
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 import trio
 
@@ -14,6 +14,8 @@ from leveret.client import ClientError, ConnectionClosed
 from leveret.tasks.worker.attempts.decisions import RequeueMessage
 
 from .prefetch import AdaptivePrefetch
+
+T = TypeVar("T")
 
 
 class MustWait(RequeueMessage):
@@ -45,8 +47,8 @@ class HeldMessages:
             await self.hold_for(delay_s)
         raise RequeueMessage from error
 
-    async def hold_until(self, ready: Callable[[], Awaitable[None]]) -> None:
-        """Hold a message until `ready` returns.
+    async def hold_until(self, ready: Callable[[], Awaitable[T]]) -> T:
+        """Hold a message until `ready` returns, and pass its value on.
 
         Raises:
             RequeueMessage: the worker is shutting down.
@@ -56,8 +58,7 @@ class HeldMessages:
         try:
             with self._prefetch.room_for(1), scope:
                 if not self._is_closed:
-                    await ready()
-                    return
+                    return await ready()
         finally:
             self._wait_scopes.remove(scope)
         raise RequeueMessage
