@@ -169,7 +169,7 @@ def parse_filter(arguments: Mapping[str, object], *, where: str) -> StreamFilter
             f"invalid arg '{MATCH_UNFILTERED_ARGUMENT}' {where}: {{unacceptable_type,"
             f"{wire_type(matches_unfiltered)}}}"
         )
-    return tuple(values), matches_unfiltered
+    return tuple(map(str, values)), matches_unfiltered
 
 
 def _format_value(value: object) -> str:

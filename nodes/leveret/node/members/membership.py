@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 import trio
@@ -579,7 +579,7 @@ async def _sync_both_copies(disk: Disk, file: _MemberFile) -> None:
 
 
 def _to_file(member: Membership) -> _MemberFile:
-    written = {
+    written: dict[str, Any] = {
         "listen": None if member.listen is None else str(member.listen),
         "members": {int(node): str(at) for node, at in sorted(member.members.items())},
     }
@@ -596,7 +596,7 @@ def _from_file(file: _MemberFile) -> Membership:
         raise ValueError("this node is missing from the saved list of cluster members")
     if not (is_cluster_id(file.cluster) and file.name):
         raise ValueError("the saved cluster name or node name is invalid")
-    read = {
+    read: dict[str, Any] = {
         "listen": None if file.listen is None else parse_address(file.listen),
         "members": {NodeId(node): parse_address(at) for node, at in file.members.items()},
     }

@@ -10,7 +10,7 @@ from datetime import datetime
 from functools import lru_cache
 from inspect import get_annotations
 from numbers import Number
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, get_args, get_origin
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, get_args
 
 from .limits import shared_limits
 
@@ -198,7 +198,7 @@ _OPTIONS_WITHOUT_DEFAULT: Final = {
 """The decorator's own arguments, the hooks, and names that programs may use for their own data."""
 
 TASK_OPTIONS: Final[dict[str, TaskOption]] = _OPTIONS_WITHOUT_DEFAULT | {
-    name: get_args(annotation)[1] if get_origin(annotation) is Annotated else TaskOption()
+    name: get_args(annotation)[1] if hasattr(annotation, "__metadata__") else TaskOption()
     for name, annotation in get_annotations(TaskOptions).items()
 }
 

@@ -19,7 +19,7 @@ from enum import Enum
 from itertools import takewhile
 from pathlib import Path, PurePath
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from leveret.tasks.support import public_data
 from leveret.tasks.support.public_data import DEPTH_MAX, peek, safe_text
@@ -376,7 +376,7 @@ def _new_error(kind: Any, state: dict[str, Any]) -> Exception:
     error: Exception
     if issubclass(kind, ExceptionGroup):
         inner = args[1] if len(args) > 1 else [Exception(state["text"])]
-        error = ExceptionGroup.__new__(kind, args[0], inner)
+        error = cast("Exception", ExceptionGroup.__new__(kind, args[0], inner))
     else:
         try:
             error = built_in.__new__(kind)

@@ -117,7 +117,8 @@ class Deliverer:
         read_batch = partial(self.read_batch, consumer, stamps=stamps)
 
         def make_message(*fields: Any) -> protocol.Deliver:  # noqa: ANN401 - those of `Deliver`
-            return protocol.StampedDeliver(*(*fields, stamps.copy()))
+            fields += (stamps.copy(),)
+            return protocol.StampedDeliver(*fields)
 
         self._sender.deliver(consumer, deliveries, read_batch, make_message)
 

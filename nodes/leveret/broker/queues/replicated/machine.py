@@ -518,7 +518,8 @@ class ShardMachine:
         before = queue.moved_count
         if command.pending_move is not None:
             destination, bounds = command.pending_move[:2]
-            queue.move_intent = (destination, before, *command.pending_move[1:])
+            intent: Any = (destination, before, *command.pending_move[1:])
+            queue.move_intent = intent
             queue.moved_count += sum(bounds[1::2]) - sum(bounds[::2]) + len(bounds) // 2
         return "held", queue.fencing_token, before
 
