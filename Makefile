@@ -41,9 +41,12 @@ NOT_NEWER := tests/conformance tests/cluster tests/foreign tests/chaos/test_real
 	$(patsubst %,tests/test_%.py,deploying docs layout package typing) \
 	$(patsubst %,tests/client/test_%.py,against_brokers blocking docstrings failover tls)
 # A one-minute selection that exercises every dependency, for testing other versions of them.
-QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/transport \
+QUICK := tests/amqp/test_codec.py tests/actors tests/catalog tests/cli tests/storage tests/testing tests/transport \
 	--ignore=tests/cli/test_cluster.py --ignore=tests/cli/test_node.py \
 	--ignore=tests/cli/test_chaos.py --ignore=tests/testing/test_plugin.py
+# The tests of the compiled modules, which run a second time with their sources interpreted.
+PROTOCOL := tests/amqp tests/protocols/stream/test_codec.py tests/fuzz/test_hostile_clients.py \
+	tests/fuzz/test_ordinary_clients.py
 # The tests of the optional packages.
 EXTRAS := tests/node/auth_backends tests/testing/test_django_project.py tests/tracing/test_opentelemetry.py \
 	$(patsubst %,tests/tasks/compat/test_%.py,celery_amqp celery_backend real_kombu) \
@@ -56,7 +59,8 @@ CLIENTS := $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
 .DEFAULT_GOAL := help
 .PHONY: help cluster unit test test-changed test-slow ci costs soak soak-tests soak-simulated \
 	check chaos bench figures docs site release upgrade lint unit-tests not-slow changed slow \
-	coverage quick quick-oldest slow-oldest client-oldest extras-oldest hooks-newest
+	coverage quick quick-oldest slow-oldest client-oldest extras-oldest hooks-newest \
+	interpreted interpreted-slow
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
@@ -69,14 +73,14 @@ unit: $(VENV)/.installed ## lints, and the quick tests of every package
 	@$(BIN)/python .ci/stages.py lint unit-tests
 
 test: $(VENV)/.installed ## check, the quick tests, some seeds, and a real failover
-	@$(BIN)/python .ci/stages.py --background check not-slow \
+	@$(BIN)/python .ci/stages.py --background check,interpreted not-slow \
 		--note 'The slow tests were left out. To run them: make test-slow'
 
 test-changed: $(VENV)/.installed ## the same, and the slow tests that cover what has changed since BASE=main
-	@$(BIN)/python .ci/stages.py --background check changed
+	@$(BIN)/python .ci/stages.py --background check,interpreted changed
 
 test-slow: $(VENV)/.installed ## the slow tests, the site, old dependencies, and async hooks on the newest Python
-	@$(BIN)/python .ci/stages.py --background site,quick-oldest,client-oldest$(NEWEST_STAGE) slow \
+	@$(BIN)/python .ci/stages.py --background site,interpreted-slow,quick-oldest,client-oldest$(NEWEST_STAGE) slow \
 		$(NEWEST_NOTE)
 
 # CI=true seeds all randomness, so that results are reproducible; see tests/conftest.py.
@@ -133,6 +137,12 @@ changed: $(CLIENTS)
 
 slow: $(CLIENTS)
 	$(BIN)/python $(PYTEST) $(SLOW_WORKERS) $(SCHEDULED) $(MEASURE) -m slow
+
+interpreted: $(VENV)/.installed
+	INTERPRETED=1 $(BIN)/python $(PYTEST) $(PROTOCOL) -m 'not slow'
+
+interpreted-slow: $(VENV)/.installed
+	INTERPRETED=1 $(BIN)/python $(PYTEST) $(PROTOCOL) -m slow
 
 # Only the command `mutations` runs tests, and needs their packages.
 chaos: ## faults against a cluster; pass options by ARGS="..."
@@ -222,11 +232,12 @@ endef
 hooks-newest:
 	.ci/prepare --hooks .venv-newest $(NEWEST_PYTHON)
 	.venv-newest/bin/python $(PYTEST) tests/tasks/execution/test_private_api.py tests/tasks/frameworks/test_django_worker.py \
-		-k 'not outbox and not at_exit'
+		tests/amqp/test_compiled.py -k 'not outbox and not at_exit'
 
 unit-3.%:
 	.ci/prepare .venv-3.$* python3.$*
 	.venv-3.$*/bin/python $(PYTEST) $(SHARED) tests $(NOT_NEWER:%=--ignore=%)
+	INTERPRETED=1 .venv-3.$*/bin/python -m pytest -q $(SHARED) $(PROTOCOL)
 
 # Proton has no wheel. Without a C compiler and OpenSSL's headers, its tests are skipped.
 $(VENV)/.proton: | $(VENV)/.installed
@@ -236,7 +247,7 @@ $(VENV)/.proton: | $(VENV)/.installed
 		|| echo "Qpid Proton can't be built here, so its tests are skipped"
 
 $(VENV)/.installed: pyproject.toml .ci/requirements.txt .ci/prepare .ci/compile.py \
-		$(shell find nodes/leveret -name '*.c')
+		$(wildcard .ci/native*) $(addprefix nodes/,$(file < .ci/native.txt))
 	@.ci/prepare $(VENV)
 
 # The site generator has a separate environment, since it needs neither Leveret nor test packages.

@@ -83,7 +83,10 @@ def test_the_service_starts_anew_on_reload_unless_the_settings_are_wrong(tmp_pat
         node.kill()
 
 
-def test_the_image_is_built_from_all_that_the_package_needs(tmp_path: Path) -> None:
+def test_the_image_is_built_from_all_that_the_package_needs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CC", "false")
     lines = (DEPLOY / "Dockerfile.dockerignore").read_text(encoding="utf-8").splitlines()
     for name in [line[1:] for line in lines if line.startswith("!")]:
         source = ROOT / name

@@ -104,7 +104,10 @@ def test_no_package_stands_in_both_roots() -> None:
     assert len(names) == len(set(names))
 
 
-def test_the_wheel_holds_both_roots_packages_and_nothing_else(tmp_path: Path) -> None:
+def test_the_wheel_holds_both_roots_packages_and_nothing_else(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CC", "false")
     [built] = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with zipfile.ZipFile(built) as wheel:
         files = {path for path in wheel.namelist() if ".dist-info/" not in path}
@@ -132,7 +135,7 @@ def test_amqp_imports_the_standard_library_and_itself_alone(path: Path) -> None:
         imported
         for imported in imports(path)
         if imported.split(".")[0] not in sys.stdlib_module_names
-        and not f"{imported}.".startswith("leveret.amqp.")
+        and not f"{imported}.".startswith(("leveret.amqp.", "librt."))
     }
     assert foreign == set()
 
@@ -140,9 +143,10 @@ def test_amqp_imports_the_standard_library_and_itself_alone(path: Path) -> None:
 def test_only_amqp091_knows_the_frames_and_methods_of_its_protocol() -> None:
     # The broker and all protocols share the errors, the format of messages and queues' marks.
     shared = re.compile(
-        r"leveret\.amqp(\.(definitions|editing|errors|fields|owners|properties|system_queues)(\.\w+)?"
+        r"leveret\.amqp(\.(content_header|definitions|editing|errors|fields|owners|properties)(\.\w+)?"
+        r"|\.system_queues(\.\w+)?"
         r"|\.delivery(\.(Record|encode_record|encode_route|record_offsets|\w*with_\w+))?"
-        r"|\.codec(\.summarize_records)?|\.events(\.split_route)?|\.subpriorities(\.\w+)?)?"
+        r"|\.messages(\.summarize_records)?|\.events(\.split_route)?|\.subpriorities(\.\w+)?)?"
     )
     guilty = [
         f"{name(path)} imports {imported}"

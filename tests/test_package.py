@@ -190,6 +190,9 @@ def test_the_installed_wheel_starts_a_broker_and_runs_the_readme_examples(
     finally:
         assert 0 == broker.stop()
     installed.run("python", "-c", "import leveret.tasks, leveret.testing", folder=tmp_path)
+    program = "from leveret.amqp.messages import IS_COMPILED; print(IS_COMPILED)"
+    is_compiled = not wheel.name.endswith("-none-any.whl")
+    assert f"{is_compiled}\n" == installed.run("python", "-c", program, folder=tmp_path).stdout
 
 
 def test_the_client_package_runs_the_readme_and_sends_without_the_modules_of_unix(

@@ -156,13 +156,6 @@ def test_only_names_that_the_manual_sets_as_code_count():
     assert names[:2] == shown_names(names, "app = App(); app.task(add.s().link)")
 
 
-@pytest.mark.parametrize("source", sorted(released.ROOT.glob("nodes/**/*.c")), ids=lambda c: c.name)
-def test_a_compiled_module_uses_nothing_that_newer_headers_break_for_older_pythons(source):
-    code = re.sub(r"/\*.*?\*/", "", source.read_text(), flags=re.DOTALL)
-
-    assert [] == re.findall(r'Py_RETURN_\w+|"[\w!&|()]*[syzuU]#', code)
-
-
 def test_whatever_the_package_imports_is_a_declared_dependency():
     project = tomllib.loads((released.ROOT / "pyproject.toml").read_text())["project"]
     extras = (one for name, one in project["optional-dependencies"].items() if name != "test")

@@ -26,9 +26,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          # The last one builds, because the wheel must work from the oldest Python on.
           python-version: |
             3.14
+            3.13
+            3.12
             3.11
       - run: python -m pip install --constraint .ci/requirements.txt hatchling
       - name: Check the version
@@ -39,8 +40,8 @@ jobs:
             exit 1
           fi
           echo "VERSION=$version" >> "$GITHUB_ENV"
-      - run: .ci/build-packages python
-      - run: .ci/try-wheel dist/*-abi3-manylinux*.whl python3.11 python3.14
+      - run: .ci/build-packages python python3.{11,12,13,14}
+      - run: .ci/try-wheel dist python3.{11,12,13,14}
       - name: Build the image, and run a cluster in it
         run: |
           docker build --file docs/examples/deploy/Dockerfile --tag "leveret:$VERSION" .

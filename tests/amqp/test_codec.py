@@ -16,6 +16,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from leveret.amqp import AmqpError, Method, Properties, spec
+from leveret.amqp.content_header import (
+    HEADERS,
+    PRIORITY,
+    body_size,
+    flags,
+    is_well_formed,
+    with_reply_to,
+)
 from leveret.amqp.definitions import PROPERTIES
 from leveret.amqp.fields import (
     Byte,
@@ -31,14 +39,6 @@ from leveret.amqp.fields import (
     Value,
     decode_table,
     encode_table,
-)
-from leveret.amqp.properties import (
-    HEADERS,
-    PRIORITY,
-    body_size,
-    flags,
-    is_well_formed,
-    with_reply_to,
 )
 from tests.amqp.strategies import methods, name_text, properties, tables
 

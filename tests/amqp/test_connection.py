@@ -39,8 +39,6 @@ from tests.amqp.peers import (
     server_with_channel,
 )
 
-pytestmark = pytest.mark.usefixtures("codec")
-
 
 def _feed(connection: ServerConnection, octets: bytes, cuts: list[int]) -> list[Event]:
     events: list[Event] = []

@@ -20,8 +20,6 @@ from leveret.amqp import (
 )
 from tests.amqp.peers import client_with_channel, header, method
 
-pytestmark = pytest.mark.usefixtures("codec")
-
 
 class Parcel(Delivery):
     """A client's own kind of delivery."""

@@ -17,13 +17,11 @@ from leveret.amqp import (
     encode_route,
     spec,
 )
+from leveret.amqp.content_header import is_well_formed
 from leveret.amqp.delivery import encode_ack, with_header
 from leveret.amqp.frames import encode_method
-from leveret.amqp.properties import is_well_formed
 from tests.amqp.peers import client_with_channel
 from tests.amqp.strategies import properties, short_text
-
-pytestmark = pytest.mark.usefixtures("codec")
 
 _HEADER = Properties(delivery_mode=2, type="t").encode
 

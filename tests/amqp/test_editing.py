@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 
 from leveret.amqp import AmqpError, Properties
+from leveret.amqp.content_header import with_table_entry
 from leveret.amqp.editing import HeaderEditor, decode_or_none, split_off_header
 from leveret.amqp.fields import Value, encode_table
-from leveret.amqp.properties import with_table_entry
 from tests.amqp.strategies import properties
 
 

@@ -21,8 +21,6 @@ from tests.amqp.peers import (
     server_with_channel,
 )
 
-pytestmark = pytest.mark.usefixtures("codec")
-
 _PUBLISH = method(1, spec.BasicPublish(routing_key="k"))
 _QOS = method(1, spec.BasicQos())
 _DECLARE = spec.QueueDeclare(queue="q")

@@ -6,9 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from leveret.amqp.content_header import with_table_entry
 from leveret.amqp.delivery import encode_record, encode_route, with_header
 from leveret.amqp.fields import Long
-from leveret.amqp.properties import Properties, with_table_entry
+from leveret.amqp.properties import Properties
 from leveret.broker.tracing import fingerprints
 from tests.support.calls import calls_of
 

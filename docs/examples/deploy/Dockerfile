@@ -1,6 +1,6 @@
 # One node, in a small image. From the repository's folder:
 #   docker build --file docs/examples/deploy/Dockerfile --tag leveret .
-# The larger image has a C compiler, and so the node gets its compiled module.
+# The larger image has a C compiler, and so the node gets its compiled modules.
 FROM python:3.13 AS build
 COPY . /source
 RUN python -m venv --without-pip /opt/leveret \

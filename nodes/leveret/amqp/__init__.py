@@ -8,7 +8,8 @@ The caller does the socket I/O:
 
 - `spec` has a class for every method; `definitions` has tables of frames, reply codes and
   properties.
-- `fields` and `properties` read and write field tables and the 14 message properties.
+- `fields` reads and writes field tables, and `content_header` the 14 message properties.
+  `properties` has them as one object.
 - `delivery` builds the frames that deliver stored messages to consumers.
 - `errors` has the reply codes, their scopes and RabbitMQ's texts.
 

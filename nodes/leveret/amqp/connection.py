@@ -6,7 +6,7 @@ were parsed before it.
 
 - During the handshake, parsing pauses while it is our turn to reply. A peer may send ahead
   (start-ok, tune-ok and open in one packet), so call `receive_data(b"")` after each reply.
-- `codec.take_messages` extracts complete messages and acknowledgements. Everything else is parsed
+- `take_messages` extracts complete messages and acknowledgements. Everything else is parsed
   frame by frame. Bodies are copied only once.
 - Between calls, the buffer holds at most one frame, and before login at most 64 KiB.
 """
@@ -17,10 +17,10 @@ from struct import Struct
 from typing import Final
 
 from leveret.amqp import errors, frames, spec
-from leveret.amqp.codec import take_messages
 from leveret.amqp.content import keep
 from leveret.amqp.errors import AmqpError, ProtocolHeaderError
 from leveret.amqp.events import ChannelFailed, ConnectionFailed, Delivery, Event, Publish
+from leveret.amqp.messages import take_messages
 from leveret.amqp.state_machine import MESSAGE_SIZE_MAX, ProtocolStateMachine
 from leveret.amqp.states import CLOSING_STATES, NEXT_SENDER, ConnectionState, Role
 

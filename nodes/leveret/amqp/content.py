@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import Final, cast
 
+from leveret.amqp.content_header import is_well_formed, malformed_header
 from leveret.amqp.errors import precondition_failed, unexpected_frame
 from leveret.amqp.frames import unknown_frame
 from leveret.amqp.method import Method
-from leveret.amqp.properties import is_well_formed, malformed_header
 
 # Adjacent body fragments are merged while they total less than this. Each fragment costs 33 bytes
 # and a list slot, which is negligible at 4 KiB.

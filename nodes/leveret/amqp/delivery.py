@@ -7,13 +7,13 @@ from struct import Struct
 from typing import Final
 
 from leveret.amqp import spec
-from leveret.amqp.codec import frame_delivery
+from leveret.amqp.content_header import with_table_entry
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
 from leveret.amqp.fields import Long, encode_shortstr, encode_table
 from leveret.amqp.frames import append_content, encode_content
-from leveret.amqp.properties import with_table_entry
+from leveret.amqp.messages import frame_delivery
 from leveret.amqp.records import encode_record as encode_record  # noqa: PLC0414 - for the broker
 from leveret.amqp.records import record_offsets as record_offsets  # noqa: PLC0414
 

@@ -10,6 +10,13 @@ from __future__ import annotations
 import struct
 from typing import Final
 
+from leveret.amqp.content_header import (
+    HEADER_BYTES_MIN,
+    HEADERS,
+    flags,
+    malformed_header,
+    table_offset,
+)
 from leveret.amqp.definitions import PROPERTIES
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import (
@@ -20,7 +27,6 @@ from leveret.amqp.fields import (
     skip_value,
     split_table,
 )
-from leveret.amqp.properties import HEADER_BYTES_MIN, HEADERS, flags, malformed_header, table_offset
 
 HEADER_BYTES_MAX: Final = 131_072 - 8
 """Maximum size of a content header, which must fit into one frame of the usual `frame_max`.

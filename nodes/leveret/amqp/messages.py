@@ -1,50 +1,44 @@
 """The fast paths that parse incoming messages and build the frames of deliveries.
 
-`messages.c` is the same code in C, and `codec` prefers it if it is compiled. Both must produce the
-same events and bytes, so change them together.
-
-Both skip unusual cases, such as a body in several frames, and all errors. `connection` and
-`delivery` handle those.
+They skip unusual cases, such as a body in several frames, and all errors. `connection` and
+`delivery` handle those. This module is compiled.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
-from struct import Struct
 from typing import Final
 
-from leveret.amqp.events import Ack, Delivery, Event, Publish
-from leveret.amqp.properties import HEADERS, REPLY_TO, flags, is_well_formed
+from librt.strings import (
+    BytesWriter,
+    read_u16_be,
+    read_u32_be,
+    read_u64_be,
+    write_u16_be,
+    write_u32_be,
+    write_u64_be,
+)
+
+from leveret.amqp.content_header import HEADERS, REPLY_TO, is_well_formed
+from leveret.amqp.events import Event
+from leveret.amqp.message_events import Ack, Publish
 from leveret.amqp.records import record_offsets
-from leveret.amqp.spec import FRAME_END, FRAME_METHOD
 
-# Maximum number of entries in each parser cache. Publish methods, headers and routes usually
-# repeat.
-_CACHE_SIZE: Final = 4_096
-_CACHED_HEADER_BYTES_MAX: Final = 96
-_METHOD_BYTES_MAX: Final = 800
-"""An upper bound for the size of a basic.publish or basic.deliver. Larger payloads aren't
-cached."""
-_COPIED_BODY_BYTES_MAX: Final = 32 * 1024
-"""The largest body that is copied into its frame. A larger one is sent from where it is stored."""
+IS_COMPILED: Final = not __file__.endswith(".py")
 
-_FRAME_HEAD: Final = Struct(">BHI")
-_DELIVERY_TAG: Final = Struct(">QB")
-_unpack_head: Final = _FRAME_HEAD.unpack_from
-_unpack_tag: Final = _DELIVERY_TAG.unpack_from
-# These formats read a frame's end octet and the next frame's type as one 16-bit word, so that one
-# comparison checks both.
-_unpack_header_frame_start: Final = Struct(">HHIIQ").unpack_from
-_FRAME_BOUNDARY: Final = Struct(">HHI")
-_unpack_body_frame_start: Final = _FRAME_BOUNDARY.unpack_from
+_COPIED_BYTES_MAX: Final = 32 * 1024
+"""The largest message that is copied on its way. A larger one is passed on as a view."""
+
+_METHOD_FRAME: Final = 1
+_FRAME_END: Final = 0xCE
+# A frame's end octet and the next frame's type, as one word, so that one comparison checks both.
 _END_THEN_HEADER: Final = 0xCE02
 _END_THEN_BODY: Final = 0xCE03
 _BASIC_CLASS_AND_WEIGHT: Final = 60 << 16
+_PUBLISH_ID: Final = 60 << 16 | 40
+_DELIVER_ID: Final = 60 << 16 | 60
+_ACK_ID: Final = 60 << 16 | 80
 _ACK_PAYLOAD_BYTES: Final = 13
-_PUBLISH_ID: Final = b"\0\x3c\0\x28"
-_DELIVER_ID: Final = b"\0\x3c\0\x3c"
-_ACK_ID: Final = b"\0\x3c\0\x50"
 
 
 def take_messages(
@@ -52,7 +46,7 @@ def take_messages(
     at: int,
     events: list[Event],
     idle: set[int],
-    content: type[Publish | Delivery] | None,
+    content: Callable[..., Event] | None,
     payload_max: int,
     body_max: int,
 ) -> int:
@@ -65,89 +59,88 @@ def take_messages(
     payload_max, body_max: the size limits of a frame's payload and of a body, in bytes.
     """
     end = len(data)
-    append = events.append
-    event_type: Callable[..., Event] | None = content
-    while end - at >= 8:
-        kind, channel, size = _unpack_head(data, at)
-        start = at + 7
-        stop = start + size
+    # What repeats the previous message isn't checked again, and shares its object.
+    idle_channel = -1
+    route = b"\0\0"
+    header = b""
+    body_size = 0
+    while end - at >= 8 and data[at] == _METHOD_FRAME:
+        channel: int = read_u16_be(data, at + 1)
+        size: int = read_u32_be(data, at + 3)
+        method_end = at + 7 + size
+        if size < 9 or size > payload_max or method_end >= end:
+            break
+        if channel != idle_channel:
+            if channel not in idle:
+                break
+            idle_channel = channel
+        method_id: int = read_u32_be(data, at + 7)
+        if method_id == _ACK_ID and size == _ACK_PAYLOAD_BYTES and data[method_end] == _FRAME_END:
+            events.append(Ack(channel, read_u64_be(data, at + 11), data[at + 19] & 1 != 0))
+            at = method_end + 1
+            continue
+
+        if content is None or method_id != (_PUBLISH_ID if content is Publish else _DELIVER_ID):
+            break
+        if method_id == _PUBLISH_ID:
+            tag_end = 0
+            next_route = data[at + 13 : method_end - 1]
+        else:
+            tag_end = at + 12 + data[at + 11]
+            next_route = data[tag_end + 9 : method_end] if tag_end + 9 < method_end else b""
+        if next_route != route:
+            if not _is_route(next_route):
+                break
+            route = next_route
+
+        header_at = method_end + 8
         if (
-            kind != FRAME_METHOD
-            or not 9 <= size <= payload_max
-            or stop >= end
-            or channel not in idle
+            header_at > end
+            or read_u16_be(data, method_end) != _END_THEN_HEADER
+            or read_u16_be(data, method_end + 2) != channel
         ):
             break
-        payload = data[start:stop]
-        if size == _ACK_PAYLOAD_BYTES and payload[:4] == _ACK_ID and data[stop] == FRAME_END:
-            tag, bits = _unpack_tag(payload, 4)
-            append(Ack(channel, tag, (bits & 1) != 0))
-            at = stop + 1
-            continue
-        if event_type is None or stop + 20 > end:
+        size = read_u32_be(data, method_end + 4)
+        header_end = header_at + size
+        body_at = header_end + 8
+        if size > payload_max or body_at > end:
             break
-        if event_type is Publish:
-            publish = parse_publish(payload)
-            parsed = _parse_content(data, stop, channel, payload_max, body_max) if publish else None
-            if publish is None or parsed is None:
+        next_header = data[header_at:header_end]
+        if next_header != header or not size:
+            header = next_header
+            if not is_well_formed(header) or read_u32_be(header, 0) != _BASIC_CLASS_AND_WEIGHT:
                 break
-            route, mandatory, immediate = publish
-            header, body, at = parsed
-            append(Publish(channel, route, mandatory, immediate, header, body))
-        else:
-            tag_end = 5 + payload[4] if payload[:4] == _DELIVER_ID else size
-            route = _intern_route(payload[tag_end + 9 :]) if size <= _METHOD_BYTES_MAX else b""
-            parsed = _parse_content(data, stop, channel, payload_max, body_max) if route else None
-            if parsed is None:
+            body_size = read_u64_be(header, 4)
+            if body_size == 0 or body_size > body_max or body_size > payload_max:
                 break
-            tag, bits = _unpack_tag(payload, tag_end)
-            header, body, at = parsed
-            append(
-                event_type(channel, payload[5:tag_end], tag, (bits & 1) != 0, route, header, body)
+
+        size = read_u32_be(data, header_end + 4)
+        body_end = body_at + size
+        if (
+            size != body_size
+            or body_end >= end
+            or read_u16_be(data, header_end) != _END_THEN_BODY
+            or read_u16_be(data, header_end + 2) != channel
+            or data[body_end] != _FRAME_END
+        ):
+            break
+
+        if method_id == _PUBLISH_ID:
+            bits = data[method_end - 1]
+            body: bytes | list[bytes | memoryview] = (
+                data[body_at:body_end]
+                if size <= _COPIED_BYTES_MAX
+                else [memoryview(data)[body_at:body_end]]
             )
+            events.append(Publish(channel, route, bits & 1 != 0, bits & 2 != 0, header, body))
+        else:
+            consumer_tag = data[at + 12 : tag_end]
+            tag: int = read_u64_be(data, tag_end)
+            redelivered = data[tag_end + 8] & 1 != 0
+            body = data[body_at:body_end]
+            events.append(content(channel, consumer_tag, tag, redelivered, route, header, body))
+        at = body_end + 1
     return at
-
-
-def _parse_content(
-    data: bytes, stop: int, channel: int, payload_max: int, body_max: int
-) -> tuple[bytes, bytes, int] | None:
-    """Return (header, body, end offset) for the two complete frames that follow a method.
-
-    `stop` is the offset of the method's frame-end byte. Return None for any unusual case.
-    """
-    boundary, frame_channel, size, class_and_weight, body_size = _unpack_header_frame_start(
-        data, stop
-    )
-    header_end = stop + 8 + size
-    end = len(data)
-    if (
-        boundary != _END_THEN_HEADER
-        or frame_channel != channel
-        or class_and_weight != _BASIC_CLASS_AND_WEIGHT
-        or header_end + 8 > end
-        or size > payload_max
-        or not 0 < body_size <= body_max
-    ):
-        return None
-    header = data[stop + 8 : header_end]
-    if size <= _CACHED_HEADER_BYTES_MAX:
-        header = _intern_header(header)
-    elif not is_well_formed(header):
-        return None
-    boundary, frame_channel, size = _unpack_body_frame_start(data, header_end)
-    start = header_end + 8
-    after = start + size
-    if (
-        boundary == _END_THEN_BODY
-        and frame_channel == channel
-        and size == body_size
-        and size <= payload_max
-        and after < end
-        and data[after] == FRAME_END
-        and header
-    ):
-        return header, data[start:after], after + 1
-    return None
 
 
 def parse_publish(payload: bytes) -> tuple[bytes, bool, bool] | None:
@@ -155,27 +148,12 @@ def parse_publish(payload: bytes) -> tuple[bytes, bool, bool] | None:
 
     Return None for any other payload.
     """
-    return _parse_publish(payload) if len(payload) <= _METHOD_BYTES_MAX else None
-
-
-@lru_cache(_CACHE_SIZE)
-def _parse_publish(payload: bytes) -> tuple[bytes, bool, bool] | None:
     # Class, method and ticket take 6 bytes. The last byte holds the flags.
-    if payload[:4] != _PUBLISH_ID or not _is_route(payload[6:-1]):
+    if len(payload) < 9 or read_u32_be(payload, 0) != _PUBLISH_ID:
         return None
-    return payload[6:-1], (payload[-1] & 1) != 0, (payload[-1] & 2) != 0
-
-
-@lru_cache(_CACHE_SIZE)
-def _intern_route(route: bytes) -> bytes:
-    """Return the cached object that equals `route`, or b"" if the route is malformed."""
-    return route if _is_route(route) else b""
-
-
-@lru_cache(_CACHE_SIZE)
-def _intern_header(header: bytes) -> bytes:
-    """Return the cached object that equals `header`, or b"" if the header is malformed."""
-    return header if is_well_formed(header) else b""
+    route = payload[6:-1]
+    bits = payload[-1]
+    return (route, bits & 1 != 0, bits & 2 != 0) if _is_route(route) else None
 
 
 def _is_route(data: bytes) -> bool:
@@ -202,23 +180,29 @@ def frame_delivery(
 
     consumer: the start of the method's payload, including the consumer tag.
     """
-    header_at, body_at = record_offsets(record)
-    route_end = header_at - 4
-    header_size = body_at - header_at
-    size = len(record) - body_at
-    if not 0 < size <= min(frame_max - 8, _COPIED_BODY_BYTES_MAX):
+    if len(record) > _COPIED_BYTES_MAX:
         return False
-    out += (
-        _FRAME_HEAD.pack(1, channel, len(consumer) + 7 + route_end),
-        consumer,
-        _DELIVERY_TAG.pack(delivery_tag, redelivered),
-        record[2:route_end],
-        _FRAME_BOUNDARY.pack(_END_THEN_HEADER, channel, header_size),
-        record[header_at:body_at],
-        _FRAME_BOUNDARY.pack(_END_THEN_BODY, channel, size),
-        record[body_at:],
-        b"\xce",
-    )
+    stored = record if isinstance(record, bytes) else record.tobytes()
+    header_at, body_at = record_offsets(stored)
+    size = len(stored) - body_at
+    if size <= 0 or size > frame_max - 8:
+        return False
+    head = BytesWriter()
+    head.append(_METHOD_FRAME)
+    write_u16_be(head, channel)
+    write_u32_be(head, len(consumer) + 3 + header_at)
+    head.write(consumer)
+    write_u64_be(head, delivery_tag)
+    head.append(1 if redelivered else 0)
+    head.write(stored[2 : header_at - 4])
+    write_u32_be(head, _END_THEN_HEADER << 16 | channel)
+    write_u32_be(head, body_at - header_at)
+    head.write(stored[header_at:body_at])
+    write_u32_be(head, _END_THEN_BODY << 16 | channel)
+    write_u32_be(head, size)
+    out.append(head.getvalue())
+    out.append(stored[body_at:])
+    out.append(b"\xce")
     return True
 
 
@@ -229,17 +213,28 @@ def summarize_records(
 
     The result is: the union of their property flags; a bit for each of `markers` that occurs in a
     content header with `headers` or `reply_to`; and the total, smallest and largest body size.
+
+    markers: none has a zero byte.
     """
-    present = found = 0
-    sizes = []
-    for record in records:
+    present = total = smallest = largest = 0
+    headers: list[bytes] = []
+    for index, record in enumerate(records):
         header_at, body_at = record_offsets(record)
-        header = record[header_at:body_at]
-        own_flags = flags(header)
-        present |= own_flags
-        if own_flags & (HEADERS | REPLY_TO):
-            for position, marker in enumerate(markers):
-                if marker in header:
-                    found |= 1 << position
-        sizes.append(len(record) - body_at)
-    return present, found, sum(sizes), min(sizes, default=0), max(sizes, default=0)
+        flags: int = read_u16_be(record, header_at + 12)
+        present |= flags
+        if flags & (HEADERS | REPLY_TO):
+            headers.append(record[header_at:body_at])
+        size = len(record) - body_at
+        total += size
+        if size < smallest or index == 0:
+            smallest = size
+        if size > largest:  # noqa: PLR1730 - interpreted, a call costs more
+            largest = size
+    found = 0
+    if headers:
+        # Each header starts with a zero byte, so no marker is found across two of them.
+        joined = b"".join(headers)
+        for position, marker in enumerate(markers):
+            if marker in joined:
+                found |= 1 << position
+    return present, found, total, smallest, largest

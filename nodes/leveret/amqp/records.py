@@ -5,17 +5,20 @@
 Route and header are as the publisher sent them, so a delivery copies and never encodes them.
 The highest bit of the route's length marks a message that a queue has dead-lettered. A client can
 forge the `x-death` header, but not this bit.
+
+This module is compiled.
 """
 
 from __future__ import annotations
 
-from struct import Struct
 from typing import Final
 
-_ROUTE_LENGTH: Final = Struct("<H")
+from librt.strings import BytesWriter, read_u16_le, read_u32_le, write_u16_le, write_u32_le
+
 _DEAD_LETTER_BIT: Final = 0x8000
 _ROUTE_LENGTH_MASK: Final = 0x7FFF
-_HEADER_LENGTH: Final = Struct("<I")
+_LENGTHS_END_MAX: Final = 2 + 2 * 256 + 4
+"""The offset of the content header after the longest route."""
 
 
 def encode_record(
@@ -29,12 +32,21 @@ def encode_record(
 
     body: the body, or a list of its fragments.
     """
-    size = (len(route) | _DEAD_LETTER_BIT) if is_dead_letter else len(route)
-    start = _ROUTE_LENGTH.pack(size), route, _HEADER_LENGTH.pack(len(header)), header
-    return b"".join((*start, *body) if isinstance(body, list) else (*start, body))
+    start = BytesWriter()
+    write_u16_le(start, (len(route) | _DEAD_LETTER_BIT) if is_dead_letter else len(route))
+    start.write(route)
+    write_u32_le(start, len(header))
+    start.write(header)
+    if isinstance(body, list):
+        return b"".join([start.getvalue(), *body])
+    return start.getvalue() + body
 
 
 def record_offsets(record: bytes | memoryview) -> tuple[int, int]:
     """Return the offsets of the content header and of the body in a stored message."""
-    header_at: int = 6 + (_ROUTE_LENGTH.unpack_from(record)[0] & _ROUTE_LENGTH_MASK)
-    return header_at, header_at + _HEADER_LENGTH.unpack_from(record, header_at - 4)[0]
+    if isinstance(record, bytes):
+        route_size: int = read_u16_le(record, 0)
+        header_at = 6 + (route_size & _ROUTE_LENGTH_MASK)
+        header_size: int = read_u32_le(record, header_at - 4)
+        return header_at, header_at + header_size
+    return record_offsets(record[:_LENGTHS_END_MAX].tobytes())

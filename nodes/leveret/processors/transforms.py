@@ -8,9 +8,10 @@ from typing import Final, cast
 
 import msgpack
 
+from leveret.amqp.content_header import with_body_size, with_table_entry
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.fields import Long, encode_shortstr, encode_value
-from leveret.amqp.properties import Properties, with_body_size, with_table_entry
+from leveret.amqp.properties import Properties
 
 from .definition import SplitDefinition, TransformDefinition
 from .destination import Destination

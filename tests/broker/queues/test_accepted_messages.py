@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from leveret.amqp import AmqpError, encode_route
+from leveret.amqp.content_header import is_well_formed
 from leveret.amqp.delivery import Record, content_header_with_int64, encode_record, with_header
 from leveret.amqp.fields import encode_longstr
-from leveret.amqp.properties import is_well_formed
 from leveret.broker.channels.property_checks import check_properties
 from leveret.broker.queues.dead_letters import DeadLetter
 from leveret.broker.queues.features import QueueFeatures

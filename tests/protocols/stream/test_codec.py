@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from leveret.broker.queues.replicated.chunks import iter_chunk_entries
 from leveret.protocols.stream import codec, frames
 from leveret.protocols.stream.codec import Decoder
+from leveret.protocols.stream.entries import PUBLISHING_ID_BYTES
 from leveret.protocols.stream.frames import (
     OffsetSpec,
     OffsetType,
@@ -26,7 +27,6 @@ from tests.support.calls import calls_of
 from tests.support.stream_client import batch, encode, entry, publish_frame
 
 QUICK = settings(max_examples=80, derandomize=True, deadline=None)
-IS_COMPILED = pytest.mark.skipif(codec.take_entries is None, reason="the module is not compiled")
 OPEN = encode(frames.Open(1, "/"))
 TEXTS = st.text(max_size=8)
 NUMBERS = {
@@ -122,38 +122,9 @@ def test_a_damaged_frame_is_refused_or_consistent(data, at, removed, added, fits
     for frame in found:
         if isinstance(frame, Publish):
             inside = list(iter_chunk_entries(frame.entries))
-            assert len(frame.ids) == len(inside) * codec.PUBLISHING_ID_BYTES
+            assert len(frame.ids) == len(inside) * PUBLISHING_ID_BYTES
             assert frame.messages == sum(count for _, _, count in inside)
             assert len(frame.entries) == (inside[-1][1] if inside else 0)
-
-
-@IS_COMPILED
-@settings(QUICK, max_examples=300)
-@given(ITEMS, st.integers(0, 200), st.binary(max_size=2), st.integers(0, 2), st.integers(0, 50))
-def test_the_compiled_loop_agrees_with_python(items, at, added, removed, size_max) -> None:
-    data = published(items, has_values=False)[4:]
-    at = 5 + at % (len(data) - 4)  # in the count or the entries
-    data = entry(data[:at] + added + data[at + removed :])
-
-    def outcome() -> list:
-        return [getattr(one, "code", one) for one in opened(size_max).receive(data)]
-
-    compiled = outcome()
-    with patch.object(codec, "take_entries", None):
-        assert outcome() == compiled
-
-
-@IS_COMPILED
-def test_the_compiled_loop_takes_valid_frames_and_stays_within_its_bounds() -> None:
-    entries = [entry(b""), batch([b"a", b"b"]), entry(b"abc")]
-    data = publish_frame(0, range(3), entries)
-    ids = b"".join(map(codec.u64, range(3)))
-    end = len(data)
-
-    assert (ids, b"".join(entries), 4) == codec.take_entries(data, 13, end, 3, 3, 99)
-    wrong = [(-1, end, 3), (13, end + 1, 3), (end, 13, 0), (13, end, -1), (13, end, 1 << 61)]
-    for bounds in wrong + [(13, cut, 3) for cut in range(end)]:
-        assert codec.take_entries(data, *bounds, 3, 99) is None
 
 
 def test_the_checksum_is_crc_32_at_every_length() -> None:

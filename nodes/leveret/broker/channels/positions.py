@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from leveret.amqp.content_header import HEADERS, flags, with_table_entry, without_last_table_entry
 from leveret.amqp.fields import encode_table
-from leveret.amqp.properties import HEADERS, flags, with_table_entry, without_last_table_entry
 
 if TYPE_CHECKING:
     from leveret.broker.labels import MessageLabels

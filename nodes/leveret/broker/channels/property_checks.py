@@ -7,20 +7,13 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from leveret.amqp import errors
-from leveret.amqp.codec import summarize_records
+from leveret.amqp.content_header import EXPIRATION, HEADERS, REPLY_TO, USER_ID, flags, with_reply_to
 from leveret.amqp.delivery import Record
 from leveret.amqp.editing import decode_or_none, split_off_header
 from leveret.amqp.fields import encode_shortstr
+from leveret.amqp.messages import summarize_records
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
-from leveret.amqp.properties import (
-    EXPIRATION,
-    HEADERS,
-    REPLY_TO,
-    USER_ID,
-    Properties,
-    flags,
-    with_reply_to,
-)
+from leveret.amqp.properties import Properties
 from leveret.broker.direct_reply_to import REPLY_QUEUE, ReplyConsumer
 from leveret.broker.queues.group_headers import GROUP_MARKER, invalid_option
 from leveret.broker.queues.replicated.message_attributes import (

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from leveret.actors import Latch, tell
 from leveret.actors.pacing import Steps, paced
 from leveret.amqp import errors
-from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
 from leveret.amqp.events import split_route
+from leveret.amqp.messages import summarize_records
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
 from leveret.broker.publishing.batch import (
     ALL_MESSAGES,

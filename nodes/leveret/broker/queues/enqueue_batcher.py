@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final, cast
 
 from leveret.actors import tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.amqp.content_header import is_persistent
 from leveret.amqp.delivery import Record
-from leveret.amqp.properties import is_persistent
 from leveret.broker.publishing.batch import PublishBatch
 from leveret.consensus import Durability, UnknownReply
 

@@ -6,10 +6,11 @@ import math
 from decimal import Decimal
 from typing import Final, NamedTuple
 
+from leveret.amqp.content_header import APP_ID, find_header, flags
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import decode_value
-from leveret.amqp.properties import APP_ID, Properties, find_header, flags
+from leveret.amqp.properties import Properties
 
 GROUP_HEADER: Final = "x-message-group"
 """The default header for the group's name. It also turns groups on in a queue that has none."""

@@ -17,17 +17,12 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from leveret.amqp.content_header import CONTENT_ENCODING, CONTENT_TYPE, HEADER_BYTES_MIN, HEADERS
 from leveret.amqp.delivery import record_offsets
 from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value, decode_value, encode_shortstr, split_table
-from leveret.amqp.properties import (
-    CONTENT_ENCODING,
-    CONTENT_TYPE,
-    HEADER_BYTES_MIN,
-    HEADERS,
-    Properties,
-)
+from leveret.amqp.properties import Properties
 
 ALWAYS_TRACED_MARKERS: Final = (b"taskS", b"\x05at_msl")
 """Byte strings that identify the content header of a task, result or workflow message."""

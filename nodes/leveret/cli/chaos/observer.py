@@ -12,9 +12,9 @@ from typing import Final, TypeVar
 from zlib import crc32
 
 from leveret.amqp import AmqpError, Method, Properties, spec
+from leveret.amqp.content_header import is_well_formed
 from leveret.amqp.failover import split_stream_start
 from leveret.amqp.frames import FRAME_OVERHEAD
-from leveret.amqp.properties import is_well_formed
 from leveret.cli.chaos.observations import TEMPORARY, Activity
 from leveret.task_protocol import events
 from leveret.task_protocol.histories.records import is_history_queue

@@ -14,10 +14,10 @@ from struct import Struct
 from typing import Final
 
 from leveret.amqp import Properties, spec
+from leveret.amqp.content_header import with_table_entry
 from leveret.amqp.fields import encode_table
 from leveret.amqp.frames import FRAME_OVERHEAD, append_body, encode_method
 from leveret.amqp.owners import OWNER
-from leveret.amqp.properties import with_table_entry
 from leveret.client.errors import (
     ChannelClosed,
     ClientError,

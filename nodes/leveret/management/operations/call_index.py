@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.actors import paced
+from leveret.amqp.content_header import raw_correlation_id
 from leveret.amqp.delivery import Record
 from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.properties import raw_correlation_id
 from leveret.broker.queues.leader.header_reader import read_heads
 from leveret.broker.queues.replicated.key_index import KeyIndex, hash_key
 from leveret.task_protocol.revocations import STAMPS_HEADER, stamp_keys

@@ -23,11 +23,12 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from leveret.amqp import definitions, fields
+from leveret.amqp.content_header import CONTENT_HEADER_START
 from leveret.amqp.delivery import record_offsets
 from leveret.amqp.editing import CONVERSION_ERROR_HEADER, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
-from leveret.amqp.properties import CONTENT_HEADER_START, Properties
+from leveret.amqp.properties import Properties
 from leveret.broker.queues.leader.annotations import DELIVERY_COUNT_OFFSET_HEADER
 
 from .addresses import exchange_address, queue_of_address

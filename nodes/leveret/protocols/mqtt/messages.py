@@ -20,11 +20,11 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from leveret.amqp import properties as amqp
+from leveret.amqp.content_header import CONTENT_HEADER_START
 from leveret.amqp.delivery import encode_record
 from leveret.amqp.editing import CONVERSION_ERROR_HEADER, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value
-from leveret.amqp.properties import CONTENT_HEADER_START
 
 from .fields import FIELD_BYTES_MAX, PROPERTIES_MAX, Properties, Property
 from .reasons import MqttError, ReasonCode

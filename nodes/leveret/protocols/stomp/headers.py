@@ -13,10 +13,11 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
+from leveret.amqp.content_header import CONTENT_HEADER_START
 from leveret.amqp.editing import HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, Value
-from leveret.amqp.properties import CONTENT_HEADER_START, Properties
+from leveret.amqp.properties import Properties
 from leveret.broker.arguments import QUEUE_ARGUMENT_TYPES, parse_rate
 from leveret.broker.stream_keys import DELETE_HEADER, END_HEADER
 

@@ -5,8 +5,9 @@ Messages that other protocols have published individually are converted into chu
 
 from __future__ import annotations
 
-import zlib
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from zlib_ng.zlib_ng import crc32
 
 from leveret.actors import is_time_slice_used_up
 from leveret.broker.queues.interfaces import read_record
@@ -166,7 +167,7 @@ def _convert_to_chunk(
         offset=0,
         size=len(data),
         values_size=0,
-        crc=zlib.crc32(data),
+        crc=crc32(data),
         timestamp_ms=stamp_ms,
     )
     return chunk, data

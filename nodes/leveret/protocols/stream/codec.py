@@ -6,24 +6,18 @@ A frame is `>I` size, `>H` key, `>H` version and the fields. All numbers are big
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from functools import cache
 from struct import Struct
 from struct import error as StructError  # noqa: N812 - it is a class
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
-from leveret.broker.queues.leader.chunk_unpacker import UNCOMPRESSED_BYTES_MAX
-from leveret.broker.queues.replicated.chunks import BATCH_FLAG, BATCH_HEADER, ENTRY_SIZE_STRUCT
+from zlib_ng.zlib_ng import crc32
+
+from leveret.broker.queues.replicated.chunks import ENTRY_SIZE_STRUCT
 
 from . import frames
+from .entries import PUBLISHING_ID_BYTES, decode_entries
 from .frames import Frame, OffsetSpec, OffsetType, Publish, Request, RequestRefused, ResponseCode
-
-try:
-    from leveret.protocols.stream._entries import crc32, take_entries
-except ImportError:  # this installation has no compiled module
-    from zlib import crc32
-
-    take_entries = None  # type: ignore[assignment]
 
 FRAME_MAX: Final = 1 << 20
 """The maximum frame size that the server proposes."""
@@ -33,8 +27,6 @@ may exceed it."""
 PUBLISH_FRAME_BYTES_MAX: Final = 256 << 20
 """The largest publish frame. rstream puts all messages that wait to be sent into one frame."""
 LOGIN_FRAME_BYTES_MAX: Final = 16_384
-PUBLISHING_ID_BYTES: Final = 8
-"""The size of a publishing ID."""
 ITEMS_MAX: Final = 10_000
 """The maximum number of items in a list or map of a request."""
 CHUNK_ENTRIES_MAX: Final = 4_096
@@ -251,14 +243,9 @@ class Decoder:
         self, data: bytes, at: int, end: int, *, has_filter_values: bool
     ) -> Publish:
         publisher, count = _PUBLISH_HEADER.unpack_from(data, at)
-        size_bytes = end - at
         size_max = self._message_size_max
         at += _PUBLISH_HEADER.size
-        if take_entries is not None and not has_filter_values:
-            taken = take_entries(data, at, end, count, size_max, UNCOMPRESSED_BYTES_MAX)
-            if taken is not None:
-                return Publish(publisher, *taken, [], b"", size_bytes)
-        frame, at = _decode_entries(
+        frame, at, _ = decode_entries(
             data, at, end, publisher, count, size_max, has_filter_values=has_filter_values
         )
         if at != end or _count_entries(frame) != count:
@@ -278,6 +265,7 @@ class _LargePublish:
         self._has_filter_values = version == 2
         self._message_size_max = message_size_max
         self._undecoded = bytearray()
+        self._needed_bytes = 0
         self.missing_bytes = ENTRY_SIZE_STRUCT.size + size - _LARGE_PUBLISH_HEADER.size
         self.parts: list[Publish] = []
 
@@ -306,8 +294,10 @@ class _LargePublish:
 
     def _decode_part(self) -> bool:
         """Decode the next complete entries. Return whether there were any."""
-        part, used_bytes = _decode_entries(
-            self._undecoded,
+        if len(self._undecoded) < self._needed_bytes:
+            return False  # Otherwise, a large entry would be copied again for each of its parts.
+        part, used_bytes, next_end = decode_entries(
+            bytes(self._undecoded),
             0,
             len(self._undecoded),
             self._publisher,
@@ -315,71 +305,12 @@ class _LargePublish:
             self._message_size_max,
             has_filter_values=self._has_filter_values,
         )
+        self._needed_bytes = next_end - used_bytes
         if used_bytes:
             del self._undecoded[:used_bytes]
             self._count -= _count_entries(part)
             self.parts.append(part)
         return used_bytes > 0
-
-
-def _decode_entries(
-    data: bytes | bytearray,
-    at: int,
-    end: int,
-    publisher: int,
-    count: int,
-    size_max: int,
-    *,
-    has_filter_values: bool,
-) -> tuple[Publish, int]:
-    """Separate up to `count` entries of `data[at:end]` from their publishing IDs.
-
-    Return the complete entries, and where they end. Without the compiled module, this is the only
-    loop that visits each published message.
-
-    Raises:
-        ValueError: a filter value isn't UTF-8.
-    """
-    ids = []
-    entries = []
-    invalid = []
-    values: list[str | None] = []
-    size_at = ENTRY_SIZE_STRUCT.unpack_from
-    first = at
-    length = 0
-    batched = 0
-    with suppress(StructError):  # The data ends in the header of an entry.
-        for _ in range(count):
-            start = at + PUBLISHING_ID_BYTES
-            publishing_id = data[at:start]
-            if has_filter_values:
-                (length,) = _LENGTH.unpack_from(data, start)
-                start += 2 + max(length, 0)
-            (size,) = size_at(data, start)
-            stop = start + 4 + size
-            messages = 1
-            # This is also true for every batch, because a batch has its highest bit set.
-            if size > size_max:
-                messages = 0
-                if data[start] & BATCH_FLAG:
-                    _, messages, uncompressed, size = BATCH_HEADER.unpack_from(data, start)
-                    stop = start + BATCH_HEADER.size + size
-                    if uncompressed > UNCOMPRESSED_BYTES_MAX:
-                        messages = 0
-            if stop > end:
-                break
-            at = stop
-            if not messages:
-                invalid.append(publishing_id)
-                continue
-            batched += messages - 1
-            ids.append(publishing_id)
-            entries.append(data[start:stop])
-            if has_filter_values:
-                values.append(None if length < 0 else data[start - length : start].decode())
-    taken = b"".join(ids), b"".join(entries), len(entries) + batched
-    size_bytes = _PUBLISH_HEADER.size + at - first
-    return Publish(publisher, *taken, values, b"".join(invalid), size_bytes), at
 
 
 def _count_entries(frame: Publish) -> int:

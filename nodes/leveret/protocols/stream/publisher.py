@@ -13,8 +13,9 @@ from leveret.broker.queues.replicated.chunks import iter_chunk_entries
 from leveret.consensus import UnknownReply
 
 from . import codec
-from .codec import CHUNK_ENTRIES_MAX, PUBLISHING_ID_BYTES
+from .codec import CHUNK_ENTRIES_MAX
 from .descriptions import PublisherInfo
+from .entries import PUBLISHING_ID_BYTES
 from .frames import Publish, ResponseCode
 
 if TYPE_CHECKING:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from leveret.amqp.content_header import find_header
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import decode_value
-from leveret.amqp.properties import find_header
 
 
 class _Route(msgspec.Struct):

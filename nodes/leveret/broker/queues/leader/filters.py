@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
+from leveret.amqp.content_header import HEADERS, flags
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.properties import HEADERS, Properties, flags
+from leveret.amqp.properties import Properties
 from leveret.broker.queues.interfaces import EntryReader
 from leveret.broker.queues.replicated.state import Location
 from leveret.storage import EntryView

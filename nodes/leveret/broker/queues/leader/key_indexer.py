@@ -26,9 +26,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import Pacer, is_time_slice_used_up, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
+from leveret.amqp.content_header import raw_correlation_id
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.properties import Properties, raw_correlation_id
+from leveret.amqp.properties import Properties
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.balance import Reason, encode_removal

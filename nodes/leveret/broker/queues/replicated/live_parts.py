@@ -6,10 +6,11 @@ A sparse entry has lost its commands. So each part's tag names its queue and its
 
 from __future__ import annotations
 
-import zlib
 from array import array
 from itertools import islice
 from typing import TYPE_CHECKING
+
+from zlib_ng.zlib_ng import crc32
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEPS_BETWEEN_CLOCK_READS
 
@@ -65,7 +66,7 @@ def rescue_parts(
             counts = [count for _, _, count in iter_chunk_entries(data)]
             where = index, offset, size, 0
             queue.append_chunk(
-                StoredChunk(first, sum(counts), len(counts), *where, zlib.crc32(data), timestamp_ms)
+                StoredChunk(first, sum(counts), len(counts), *where, crc32(data), timestamp_ms)
             )
         else:
             queue.append(index, offset, array("I", [size]))

@@ -14,10 +14,11 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Final, TypeVar
 
+from leveret.amqp.content_header import EXPIRATION, HEADERS, PRIORITY, flags
 from leveret.amqp.delivery import Record, record_offsets
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor, decode_or_none, split_off_header
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.properties import EXPIRATION, HEADERS, PRIORITY, Properties, flags
+from leveret.amqp.properties import Properties
 from leveret.amqp.subpriorities import SUBPRIORITY_HEADER
 from leveret.broker.policies.merge import stricter_limit
 from leveret.broker.queues.features import GroupSettings, QueueFeatures

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import zlib
 from bisect import bisect_right
 from itertools import islice
 from struct import Struct
 from typing import TYPE_CHECKING, Final, NamedTuple
+
+from zlib_ng.zlib_ng import crc32
 
 from .chunks import StoredChunk, iter_chunk_entries
 from .stream_state import store_reference
@@ -55,7 +56,7 @@ def apply_append(
         if duplicate_count:
             skipped = list(islice(iter_chunk_entries(raw[:size]), duplicate_count))
             start = skipped[-1][1]
-            crc = zlib.crc32(raw[start:size])
+            crc = crc32(raw[start:size])
             messages -= sum(count for _, _, count in skipped)
             entries -= duplicate_count
             offset += start

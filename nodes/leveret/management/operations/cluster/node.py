@@ -13,7 +13,7 @@ from typing import Final, Literal
 import msgspec
 import trio
 
-from leveret.amqp import codec
+from leveret.amqp.messages import IS_COMPILED
 from leveret.catalog.placement import failure_domains
 from leveret.consensus import GroupStatus
 from leveret.management.operations.access_rules import MANAGEMENT, MONITORING
@@ -66,7 +66,7 @@ async def brief_status(context: NodeContext) -> NodeStatus:
         cluster=me.cluster,
         version=version(),
         rabbitmq_version=context.config.amqp.server_version,
-        is_compiled=codec.IS_COMPILED,
+        is_compiled=IS_COMPILED,
         pid=context.process_id,
         phase=context.phase,
         incarnation=me.incarnation,

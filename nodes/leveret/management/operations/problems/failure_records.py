@@ -6,10 +6,10 @@ from typing import Annotated, Final
 
 import msgspec
 
+from leveret.amqp.content_header import find_header
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import decode_value
-from leveret.amqp.properties import find_header
 from leveret.broker.queues.actions.criteria import CriteriaMatcher, SearchCriteria
 from leveret.task_protocol.calls import REPR_LENGTH_MAX
 from leveret.task_protocol.failures import FAILURE_HEADER

@@ -8,9 +8,10 @@ from itertools import chain, islice
 from typing import Final
 
 from leveret.actors import paced
+from leveret.amqp.content_header import TIMESTAMP, body_size, flags
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.properties import TIMESTAMP, Properties, body_size, flags
+from leveret.amqp.properties import Properties
 from leveret.broker.queues.dead_letters import count_rejections
 from leveret.broker.queues.leader.header_reader import RecordHeads
 from leveret.broker.queues.leader.queue_leader import QueueLeader
