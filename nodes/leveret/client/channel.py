@@ -22,6 +22,7 @@ from . import tracing
 from .callbacks import check_sync
 from .connection_io import ConnectionIO
 from .core import confirmed_acks, stream_keys
+from .core.bulk import EncodedPublish, publish_each
 from .core.channel import ChannelCore
 from .core.connection import State
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
@@ -45,8 +46,6 @@ from .deliveries import Deliveries
 from .durations import limit_or_inf
 from .errors import (
     ClientError,
-    InvalidArgument,
-    MessageTooLarge,
     Misuse,
     OwnershipLost,
     ReplyLost,
@@ -334,32 +333,28 @@ class Channel(ChannelDeclarations):
                 "publish_all needs a channel with confirms. Open one with "
                 "connection.channel(confirms=True)"
             )
-        if owner is not None:
-            self._check_owners(owner)
-        sent: list[PendingPublish] = []
-
         # All are encoded first, so that a bad header raises before anything is sent.
         encoded = [
-            (exchange, key, header_template(properties).encode(len(body)), body, mandatory)
+            (
+                exchange,
+                key,
+                header_template(properties).encode(len(body)),
+                body,
+                mandatory,
+                declare.get(key) if declare else None,
+            )
             for exchange, key, properties, body, mandatory in messages
         ]
+        return await self._publish_encoded(encoded, [], owner)
+
+    async def _publish_encoded(
+        self, messages: Iterable[EncodedPublish], sent: list[PendingPublish], owner: Owner | None
+    ) -> list[ClientError | None]:
+        if owner is not None:
+            self._check_owners(owner)
 
         def publish() -> None:
-            for exchange, routing_key, header, body, mandatory in encoded:
-                try:
-                    pending = self._core.publish(
-                        exchange,
-                        routing_key,
-                        header,
-                        body,
-                        mandatory=mandatory,
-                        declare=declare.get(routing_key) if declare else None,
-                        owner=owner,
-                    )
-                except (InvalidArgument, MessageTooLarge) as error:
-                    pending = PendingPublish(exchange, routing_key, header, body, bool(mandatory))
-                    pending.fail(error)
-                sent.append(pending)
+            publish_each(self._core, messages, sent, owner)
 
         connection = self._connection
         errors: list[ClientError | None] = []

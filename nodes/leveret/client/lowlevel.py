@@ -14,13 +14,15 @@ from leveret.extensions.requests import Request
 from leveret.extensions.resumption import Abandon, Abandoned, DeliveryClaim
 
 from .core import owners
+from .core.content import header_template
 from .core.named_requests import read_reply, request_method
 from .errors import ClientError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable, Iterable
     from contextlib import AbstractContextManager
 
+    from leveret.amqp import Properties
     from leveret.extensions.key_watches import Watch
 
     from . import blocking
@@ -28,11 +30,13 @@ if TYPE_CHECKING:
     from .channel import Channel
     from .connection import Connection
     from .connection_io import ConnectionIO
+    from .core.bulk import EncodedPublish
     from .core.channel import ChannelCore
     from .core.connection import ConnectionCore
     from .core.consumer import ConsumerCore
     from .core.message import BaseMessage
     from .core.named_requests import R
+    from .core.window import PendingPublish
     from .deliveries import Deliveries
 
     NextRequest = Callable[[str, int], Watch | None]
@@ -189,6 +193,28 @@ def next_within(deliveries: blocking.Deliveries, timeout_s: float) -> blocking.M
 def cancel_nowait(deliveries: blocking.Deliveries) -> None:
     """Cancel a consumer without waiting for the broker's reply."""
     deliveries._cancel_soon()
+
+
+def encode_header(properties: Properties, body: bytes) -> bytes:
+    """Return a message's content header.
+
+    Raises:
+        TypeError, ValueError: a property does not fit its wire type.
+    """
+    try:
+        return properties.encode(len(body))
+    except (TypeError, ValueError, AttributeError):
+        return header_template(properties).encode(len(body))  # its error names the property
+
+
+def publish_encoded(
+    channel: Channel,
+    messages: Iterable[EncodedPublish],
+    sent: list[PendingPublish],
+    owner: owners.Owner | None,
+) -> Awaitable[list[ClientError | None]]:
+    """Like `Channel.publish_all`. After a cancellation, `sent` shows what has been confirmed."""
+    return channel._publish_encoded(messages, sent, owner)
 
 
 def write_at_once(connection: blocking.Connection, write: Callable[[], T]) -> T:

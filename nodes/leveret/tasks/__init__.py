@@ -40,6 +40,7 @@ from .sending.canvas import (
     xmap,
     xstarmap,
 )
+from .sending.pipeline import Pipeline
 from .sending.signature import Signature, signature
 from .support.celery_names import further_path as _further_path
 from .support.current import current_app, current_task
@@ -89,6 +90,7 @@ __all__ = [
     "FailedCalls",
     "GroupResult",
     "Limit",
+    "Pipeline",
     "Queue",
     "ResultSet",
     "Signature",

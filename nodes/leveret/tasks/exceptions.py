@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import re
+from collections.abc import Iterable
 from datetime import datetime
 from types import TracebackType
 from typing import Any, NoReturn
@@ -62,6 +63,15 @@ class ImproperlyConfigured(CeleryError):
 
 class OperationalError(CeleryError):
     """The broker didn't confirm the call in time. The task may or may not run."""
+
+
+class PipelineError(OperationalError):
+    """The broker didn't confirm some calls of `App.pipeline`. They may or may not run."""
+
+    def __init__(self, message: str = "", unconfirmed_ids: Iterable[str] = ()) -> None:
+        super().__init__(message)
+        self.unconfirmed_ids = list(unconfirmed_ids)
+        """The IDs of those tasks and runs, in the order of their calls."""
 
 
 class TimeoutError(CeleryError, builtins.TimeoutError):  # noqa: A001 - Celery's name

@@ -31,7 +31,7 @@ def told(monkeypatch):
     )
     told = []
     publish = Channel.publish
-    publish_all = Channel.publish_all
+    publish_all = Channel._publish_encoded
     publish_now = Channel.publish_now
 
     def note_now(self, *arguments, **options):
@@ -45,13 +45,13 @@ def told(monkeypatch):
             told.append("caller")
         await publish(self, body, routing_key, **options)
 
-    async def note_all(self, messages, **options):
+    async def note_all(self, messages, *more):
         messages = list(messages)
-        told.extend("stream" for _, key, _, _, _ in messages if key == RESULT_STREAM)
-        return await publish_all(self, messages, **options)
+        told.extend("stream" for _, key, *_ in messages if key == RESULT_STREAM)
+        return await publish_all(self, messages, *more)
 
     monkeypatch.setattr(Channel, "publish", note)
-    monkeypatch.setattr(Channel, "publish_all", note_all)
+    monkeypatch.setattr(Channel, "_publish_encoded", note_all)
     monkeypatch.setattr(Channel, "publish_now", note_now)
     return told
 

@@ -183,14 +183,14 @@ async def test_errbacks_may_wait(leveret_worker):
 async def test_very_many_tasks_leave_by_lots(app, leveret_worker, monkeypatch):
     """So a loop goes on meanwhile, and each lot has the time that a call has."""
     lots = []
-    publish_all = Channel.publish_all
+    publish_all = Channel._publish_encoded
 
-    async def counted(self, messages, **options):
+    async def counted(self, messages, *more):
         messages = list(messages)
         lots.append(len(messages))
-        return await publish_all(self, messages, **options)
+        return await publish_all(self, messages, *more)
 
-    monkeypatch.setattr(Channel, "publish_all", counted)
+    monkeypatch.setattr(Channel, "_publish_encoded", counted)
     monkeypatch.setattr("leveret.tasks.protocol.batch.CHUNK_MESSAGES_MAX", 10)
 
     @app.task

@@ -76,7 +76,7 @@ class Recorder(Destination):
     def __init__(self):
         self.apps = []
 
-    def submit(self, app, batch):
+    def submit(self, app, batch, result):
         self.apps.append(app)
 
 

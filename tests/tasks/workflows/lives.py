@@ -6,13 +6,13 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
-from functools import partialmethod
+from functools import partial, partialmethod
 from unittest.mock import patch
 
 import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT
 
-from leveret.client import Channel, Connection, ConnectionClosed, connect
+from leveret.client import Channel, Connection, ConnectionClosed, Properties, connect
 from leveret.tasks import App
 from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import activation
@@ -149,7 +149,7 @@ async def workers(app):
 @contextmanager
 def at_each_write(reach: Callable[[str], Awaitable[None]]):
     """Call `reach` with the name of the point before and after each message for a run."""
-    publish_all = Channel.publish_all
+    publish_all = Channel._publish_encoded
 
     async def around(key, properties, write):
         headers = properties.headers or {}
@@ -169,15 +169,17 @@ def at_each_write(reach: Callable[[str], Awaitable[None]]):
             key, properties, lambda: publish(channel, body, key, properties=properties, **options)
         )
 
-    async def several(channel, messages, **options):
+    async def several(channel, messages, *more):
         messages = list(messages)
         if not messages:
             return []
-        return await around(*messages[0][1:3], lambda: publish_all(channel, messages, **options))
+        _, key, header, *_ = messages[0]
+        write = partial(publish_all, channel, messages, *more)
+        return await around(key, Properties.decode(header), write)
 
     with (
         patch.object(Channel, "publish", partialmethod(one, Channel.publish)),
-        patch.object(Channel, "publish_all", several),
+        patch.object(Channel, "_publish_encoded", several),
         patch.object(
             activation, "WORKER_CRASHES_MAX", math.inf
         ),  # or the run is paused as the cause

@@ -46,6 +46,7 @@ from leveret.tasks.execution.builtin_tasks import BUILTIN_TASKS
 from leveret.tasks.execution.lifespan import Hook, Lifespan
 from leveret.tasks.results.handles import AsyncResult, GroupResult, ResultSet
 from leveret.tasks.sending.destinations import destination_for
+from leveret.tasks.sending.pipeline import Pipeline
 from leveret.tasks.sending.sender import Sender
 from leveret.tasks.sending.signature import Signature, register_stamper, signature
 from leveret.tasks.signals import Once
@@ -517,6 +518,22 @@ class App(Endpoint):
     ) -> Any:
         """Send a signature from trio or asyncio code, and return its result once confirmed."""
         return await self._sender.call_async(task, args, kwargs, options)
+
+    def pipeline(self) -> Pipeline:
+        """Send many calls quickly, in a `with` or `async with` block.
+
+        In the block, calls return before the broker has confirmed them. Its end waits for all.
+
+        Raises:
+            PipelineError: the broker didn't confirm some calls. The error lists their IDs.
+
+        Examples:
+            >>> def remind_all(app: App, user_ids: list[int]) -> None:
+            ...     with app.pipeline():
+            ...         for user_id in user_ids:
+            ...             app.send_task("shop.remind", [user_id])
+        """
+        return Pipeline(self)
 
     def send_task(
         self,

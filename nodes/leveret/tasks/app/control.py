@@ -29,6 +29,7 @@ from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.deadlines import BrokerTimeout, Deadline
 from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.protocol.worker_names import requests_of
+from leveret.tasks.sending.destinations import destination_for
 from leveret.tasks.sending.signature import as_list
 from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.transport import revocations
@@ -424,6 +425,7 @@ class Control:
 
     def purge(self, connection: object = None) -> int:
         """Drop all tasks that wait in the app's selected queues; return how many there were."""
+        destination_for(self.app).flush()
         count = 0
         keys = dict[str, str]()
         has_unique_tasks = any(task.unique for task in self.app.tasks.values())

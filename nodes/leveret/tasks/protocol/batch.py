@@ -5,15 +5,17 @@ from __future__ import annotations
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from leveret.client.lowlevel import encode_header
 from leveret.task_protocol import clock
 
 from .message import delay_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping
     from contextvars import Context
 
     from leveret.client import Properties
+    from leveret.client.core.window import PendingPublish
 
     from .routing import Queue
 
@@ -29,6 +31,7 @@ class OutgoingMessage(NamedTuple):
     queue: a queue to declare first, unless it is known to exist.
     declare: if given, declare the durable queue `routing_key` with these arguments first.
     context: the context variables of its publish signals.
+    header: the encoded properties, which are sent as they were when `encoded` was called.
     """
 
     exchange: str
@@ -38,9 +41,20 @@ class OutgoingMessage(NamedTuple):
     queue: Queue | None = None
     declare: Mapping[str, Any] | None = None
     context: Context | None = None
+    header: bytes | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return OutgoingMessage, self[:-1]  # a context can't be pickled
+        return OutgoingMessage, self[:-2]  # a context can't be pickled
+
+    def encoded(self) -> OutgoingMessage:
+        """Return the message with its `header`, for sending it after its caller has returned.
+
+        Raises:
+            TypeError, ValueError: a property can't be sent.
+        """
+        return tuple.__new__(
+            OutgoingMessage, (*self[:-1], encode_header(self.properties, self.body))
+        )
 
 
 def is_call(outgoing: OutgoingMessage) -> bool:
@@ -66,6 +80,7 @@ class OutgoingBatch:
     """The messages that one task call publishes, and the queues to declare only for that call."""
 
     __slots__ = (
+        "attempts",
         "is_announced",
         "is_committed",
         "messages",
@@ -88,6 +103,22 @@ class OutgoingBatch:
         """By these, the broker drops the messages if anybody sends this batch again."""
         self.unsendable: OutgoingMessage | None = None
         """The message whose permanent error has ended the last attempt to send the batch."""
+        self.attempts: list[tuple[list[OutgoingMessage], list[PendingPublish]]] | None = None
+        """Set this to a list to learn the outcome of each message, also after an error."""
+
+    def begin_attempt(self) -> list[PendingPublish]:
+        """Return the list to which a transport adds the future of each of `messages`."""
+        sent: list[PendingPublish] = []
+        if self.attempts is not None:
+            self.attempts.append((self.messages, sent))
+        return sent
+
+    def confirmed_messages(self) -> Iterator[OutgoingMessage]:
+        """Yield the messages that the broker has confirmed in `attempts`."""
+        for messages, sent in self.attempts or ():
+            for outgoing, pending in zip(messages, sent, strict=False):
+                if pending.is_done and pending.error is None:
+                    yield outgoing
 
     def extend(self, other: OutgoingBatch) -> None:
         """Add the queues and messages of another batch."""
@@ -111,11 +142,12 @@ class OutgoingBatch:
             yield self.numbers and self.numbers.for_chunk(start, len(self.messages))
 
 
-def refresh_delays(messages: Sequence[OutgoingMessage]) -> None:
+def refresh_delays(messages: list[OutgoingMessage]) -> None:
     """Recompute `x-delay` from the ETA, for messages sent long after they were built."""
     now = clock.now()
-    for outgoing in messages:
+    for index, outgoing in enumerate(messages):
         headers = outgoing.properties.headers or {}
         if "x-delay" in headers and headers.get("eta"):
             remaining = datetime.fromisoformat(str(headers["eta"])) - now
             headers["x-delay"] = delay_ms(remaining)
+            messages[index] = outgoing._replace(header=None)

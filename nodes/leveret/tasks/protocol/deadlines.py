@@ -63,6 +63,11 @@ class Deadline:
         return max(self._began_s + self.timeout_s - time.monotonic(), 0)
 
     @property
+    def requests_timeout_s(self) -> float | None:
+        """How much longer the broker may take, or None if there is no limit."""
+        return None if self._requests_s >= threading.TIMEOUT_MAX else self._requests_left_s
+
+    @property
     def _requests_left_s(self) -> float:
         return max(self._began_s + self._requests_s - time.monotonic(), 0)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from datetime import datetime
 from typing import Any, Final
@@ -172,6 +172,8 @@ class ResultCache:
         a lower number may be missing from the cache, unless they have been pinned all along."""
         self._unpinned: list[str] = []
         """The large results that are still to be dropped."""
+        self._refusals: dict[str, Exception] = {}
+        """For calls that an open pipeline has failed to send: the error for those who wait."""
         self._last_gap = object()
         """Replaced each time that results may have been lost, whether they were pinned or not."""
 
@@ -347,6 +349,7 @@ class ResultCache:
                 cached = self._metas.get(task_id)
                 if listener is None or cached is None or cached is notified or not cached.history:
                     if cached is None or not cached.is_ready:
+                        self.check_sent(task_id)
                         self._waiters.setdefault(task_id, {})[future] = listener
                         return future
                     break
@@ -368,6 +371,22 @@ class ResultCache:
         for future in waiting:
             if future.set_running_or_notify_cancel():
                 future.set_exception(error)
+
+    def refuse_waits(self, task_ids: Sequence[str], error: Exception) -> None:
+        """Fail the current and later waits for calls that may never run, until `resume_waits`."""
+        with self._lock:
+            self._refusals.update(dict.fromkeys(task_ids, error))
+        self.fail_waiters_of(error, task_ids)
+
+    def resume_waits(self, task_ids: Iterable[str]) -> None:
+        """Undo `refuse_waits`, because the program may send these calls again."""
+        for task_id in task_ids:
+            self._refusals.pop(task_id, None)
+
+    def check_sent(self, task_id: str) -> None:
+        """Raise the error of `refuse_waits`, if there is one for this task."""
+        if (error := self._refusals.get(task_id)) is not None:
+            raise error
 
     def cancel_wait(self, task_id: str, future: Future[TaskMeta]) -> None:
         """Unregister a future that `when_ready` returned."""

@@ -2,6 +2,7 @@
 
 - `BROKER` takes a call's unique key, publishes its messages, and waits for the confirms.
 - `OtherBroker` publishes a call through a connection that the caller has given.
+- `pipeline.Pipelined` publishes calls in the background, and waits for the confirms later.
 - `Capture` adds calls to a batch that somebody else sends, such as a worker's follow-ups.
 - `OutboxRow` keeps all messages for an outbox.
 - `workflows.direct_sends.DirectSends` sends a call once, and gives a replay the same IDs.
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.protocol.batch import OutgoingBatch
-from leveret.tasks.protocol.deadlines import Deadline
+from leveret.tasks.protocol.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.results.reader import StateDestination
 from leveret.tasks.support import tenants
 from leveret.tasks.support.current import current_call
@@ -42,6 +43,8 @@ class Destination(StateDestination):
 
     starts_calls = True
     """False if the calls are parts of one that was planned before."""
+    is_broker = True
+    """False if it keeps or records its calls, so that a pipeline must not take them."""
 
     # Choosing a destination
 
@@ -130,32 +133,46 @@ class Destination(StateDestination):
     def send(self, app: App, plan: Plan) -> Any:
         """Take a planned call, and return its result object."""
         if (key := plan.complete(app)) is not None:
+            self.flush()
             return unique.send_unique(app, plan.batch, key, plan.result)
-        self.submit(app, plan.batch)
+        self.submit(app, plan.batch, plan.result)
         return plan.result
 
     async def send_async(self, app: App, plan: Plan) -> Any:
         """Like `send`, for trio and asyncio."""
         if (key := plan.complete(app)) is not None:
+            await self.flush_async()
             return await unique.send_unique_async(app, plan.batch, key, plan.result)
-        await self.submit_async(app, plan.batch)
+        await self.submit_async(app, plan.batch, plan.result)
         return plan.result
 
-    def submit(self, app: App, batch: OutgoingBatch) -> None:
-        """Take the messages that start tasks or runs."""
+    def submit(self, app: App, batch: OutgoingBatch, result: object) -> None:
+        """Take the messages that start tasks or runs. Their caller gets `result`."""
         app._sender.publish(batch)
 
-    async def submit_async(self, app: App, batch: OutgoingBatch) -> None:
+    async def submit_async(self, app: App, batch: OutgoingBatch, result: object) -> None:
         """Like `submit`, for trio and asyncio."""
         await app._sender.publish_async(batch)
 
     def publish(self, app: App, batch: OutgoingBatch) -> None:
         """Take other messages, such as a run's signal or a change of the schedule."""
+        self.flush()
         app._sender.publish(batch)
 
     async def publish_async(self, app: App, batch: OutgoingBatch) -> None:
         """Like `publish`, for trio and asyncio."""
+        await self.flush_async()
         await app._sender.publish_async(batch)
+
+    def store_state(self, state: OutgoingMessage, store: Callable[[], None]) -> None:
+        self.flush()
+        store()
+
+    def flush(self, deadline: Deadline = NO_DEADLINE) -> None:
+        """Wait for the calls that are on their way to the broker, so nothing overtakes them."""
+
+    async def flush_async(self) -> None:
+        """Like `flush`, for trio and asyncio."""
 
 
 BROKER: Final = Destination()
@@ -173,7 +190,7 @@ class OtherBroker(Destination):
     def __init__(self, urls: list[str]) -> None:
         self._urls = urls
 
-    def submit(self, app: App, batch: OutgoingBatch) -> None:
+    def submit(self, app: App, batch: OutgoingBatch, result: object) -> None:
         with transport_to(app, self._urls) as transport:
             app._sender.publish(batch, transport)
 
@@ -184,6 +201,8 @@ class Collector(Destination):
     A thread or an asyncio task that starts meanwhile keeps this destination in its context. Its
     later calls go to the outer destination, because nobody would send them from the batch.
     """
+
+    is_broker = False
 
     def __init__(self, app: App, batch: OutgoingBatch) -> None:
         self.batch = batch
@@ -211,25 +230,25 @@ class Collector(Destination):
 
     def send(self, app: App, plan: Plan) -> Any:
         self.on_planned(plan)
-        self.submit(app, plan.batch)
+        self.submit(app, plan.batch, plan.result)
         return plan.result
 
     async def send_async(self, app: App, plan: Plan) -> Any:
         self.on_planned(plan)
-        await self.submit_async(app, plan.batch)
+        await self.submit_async(app, plan.batch, plan.result)
         return plan.result
 
     def on_planned(self, plan: Plan) -> None:
         """Called with each call before it is added. Its worker takes its unique key."""
         plan.complete(self._app)
 
-    def submit(self, app: App, batch: OutgoingBatch) -> None:
+    def submit(self, app: App, batch: OutgoingBatch, result: object) -> None:
         if not self._add(batch):
-            self.for_app(app).submit(app, batch)
+            self.for_app(app).submit(app, batch, result)
 
-    async def submit_async(self, app: App, batch: OutgoingBatch) -> None:
+    async def submit_async(self, app: App, batch: OutgoingBatch, result: object) -> None:
         if not self._add(batch):
-            await self.for_app(app).submit_async(app, batch)
+            await self.for_app(app).submit_async(app, batch, result)
 
     def _add(self, batch: OutgoingBatch) -> bool:
         with self._lock:
@@ -275,6 +294,12 @@ class Capture(Collector):
     def store_state(self, state: OutgoingMessage, store: Callable[[], None]) -> None:
         self._outer.store_state(state, store)
 
+    def flush(self, deadline: Deadline = NO_DEADLINE) -> None:
+        self._outer.flush(deadline)
+
+    async def flush_async(self) -> None:
+        await self._outer.flush_async()
+
 
 class OutboxRow(Collector):
     """Keeps all that an app's hooks send while a call is planned for an outbox.
@@ -303,10 +328,12 @@ class OutboxRow(Collector):
         self.passed_headers.update(call.options.get("headers") or ())
 
     def publish(self, app: App, batch: OutgoingBatch) -> None:
-        self.submit(app, batch)
+        if not self._add(batch):
+            self._outer.publish(app, batch)
 
     async def publish_async(self, app: App, batch: OutgoingBatch) -> None:
-        await self.submit_async(app, batch)
+        if not self._add(batch):
+            await self._outer.publish_async(app, batch)
 
     def store_state(self, state: OutgoingMessage, store: Callable[[], None]) -> None:
         if not self._add(OutgoingBatch([state])):

@@ -90,7 +90,7 @@ def send_lazy_chord(
         run_to_end(
             plan_chord(batch, part, app, args, kwargs, others, (), extra_parts=int(has_more))
         )
-        destination.submit(app, batch)
+        destination.submit(app, batch, result)
         chord_options = {
             "chord": body,
             "group_id": id_,

@@ -36,6 +36,7 @@ from leveret.client.lowlevel import (
     close_nowait,
     connection_core,
     open_nowait,
+    publish_encoded,
     set_publisher,
 )
 from leveret.client.reconnect import BACKOFF_MIN_S
@@ -49,7 +50,7 @@ from .background import BackgroundTasks
 from .publish_planner import (
     PublishPlanner,
     declare_queue,
-    is_mandatory,
+    encode_messages,
 )
 
 Connect = Callable[..., AbstractAsyncContextManager[Connection]]
@@ -219,15 +220,7 @@ class AsyncTransport:
     async def _publish(
         self, channel: Channel, owner: Owner | None, batch: OutgoingBatch
     ) -> list[ClientError | None]:
-        messages = batch.messages
-        return await channel.publish_all(
-            [
-                (one.exchange, one.routing_key, one.properties, one.body, is_mandatory(one))
-                for one in messages
-            ],
-            declare={one.routing_key: one.declare for one in messages if one.declare is not None},
-            owner=owner,
-        )
+        return await publish_encoded(channel, encode_messages(batch), batch.begin_attempt(), owner)
 
     async def _publish_numbered(
         self, publisher: tuple[str, int], batch: OutgoingBatch

@@ -35,13 +35,15 @@ from leveret.client import (
 from leveret.client import Queue as DeclaredQueue
 from leveret.client.any_client import run_blocking
 from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
+from leveret.client.blocking.bulk import start_publishing
 from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.client.blocking.waits import run_within, time_left
 from leveret.client.core.message import BaseMessage
+from leveret.client.core.window import PendingPublish
 from leveret.extensions.key_watches import WATCH_ARGUMENT, WATCHED_KEYS_MAX
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
-from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.protocol.deadlines import Deadline
 from leveret.tasks.protocol.message import RESENT_HEADER
 from leveret.tasks.protocol.operations import IDLE_CHANNELS_MAX, Operation, OperationChannel
@@ -69,7 +71,7 @@ from .publish_planner import (
     PublishPlanner,
     declare_queue,
     declare_result_queue,
-    is_mandatory,
+    encode_messages,
     publish_error,
 )
 
@@ -78,9 +80,6 @@ log = logging.getLogger("leveret.tasks.link")
 T = TypeVar("T")
 RETRY_DELAY_S: Final = 0.5
 """The delay before a request is retried."""
-WRITE_MESSAGES_MAX: Final = 100
-"""The maximum number of messages in one socket write. Larger writes would hold up other threads'
-calls."""
 CHECK_THREADS_MAX: Final = 4
 
 
@@ -141,6 +140,8 @@ class BlockingTransport(Transport):
         self._direct_replies: tuple[DirectReplyReceiver, Channel] | None = None
         """The receiver of direct replies and its channel. None unless results come from the result
         stream."""
+
+    is_blocked_by_caller = False
 
     @property
     def is_reconnecting(self) -> bool:
@@ -329,8 +330,8 @@ class BlockingTransport(Transport):
 
     def _publish(
         self, channel: Channel, batch: OutgoingBatch
-    ) -> list[tuple[OutgoingMessage, Future[None]]]:
-        """Publish a batch's messages, and return each with the future of its confirm."""
+    ) -> tuple[list[PendingPublish], Future[None]]:
+        """Publish a batch. Return each message's outcome, and a future for the last of them."""
         connection = self._connection
         if connection is None:
             raise ConnectionClosed(
@@ -340,31 +341,12 @@ class BlockingTransport(Transport):
             receiver, results = self._direct_replies
             if receiver.attach_address(batch, connection.recoveries):
                 results.publish_soon(b"", RESULT_STREAM, properties=probe_properties())
-        sent: list[tuple[OutgoingMessage, Future[None]]] = []
-
-        def write(messages: Sequence[OutgoingMessage]) -> None:
-            for outgoing in messages:
-                confirm = channel.publish_soon(
-                    outgoing.body,
-                    outgoing.routing_key,
-                    exchange=outgoing.exchange,
-                    properties=outgoing.properties,
-                    mandatory=is_mandatory(outgoing),
-                    declare=outgoing.declare,
-                )
-                sent.append((outgoing, confirm))
-
-        if len(batch.messages) == 1:  # it is written before its future is created
-            write(batch.messages)
-        else:
-            for start in range(0, len(batch.messages), WRITE_MESSAGES_MAX):
-                messages = batch.messages[start : start + WRITE_MESSAGES_MAX]
-                lowlevel.write_at_once(connection, partial(write, messages))
+        sent = batch.begin_attempt()
+        answered = start_publishing(channel, encode_messages(batch), sent)
         if self._direct_replies is not None and len(sent) == 1:
             receiver, _ = self._direct_replies
-            outgoing, confirm = sent[0]
-            receiver.track_confirm(outgoing, confirm)
-        return sent
+            receiver.track_confirm(batch.messages[0], answered)
+        return sent, answered
 
     def send(self, batch: OutgoingBatch) -> None:
         for publisher in batch.step_through_chunks():
@@ -381,6 +363,9 @@ class BlockingTransport(Transport):
         if publisher and connection and connection.capabilities.is_leveret:
             numbered = partial(self._publish_numbered, connection, publisher)
         run_blocking(self._planner.send(batch, self._declare_for, self._publish_and_wait, numbered))
+
+    def start_sending(self, batch: OutgoingBatch) -> Future[None]:
+        return _start_thread(partial(self.send, batch))
 
     async def send_async(self, batch: OutgoingBatch) -> None:
         for _ in batch.step_through_chunks():
@@ -403,12 +388,7 @@ class BlockingTransport(Transport):
         await self._planner.send(batch, declare, partial(self._publish_and_await, deadline))
 
     async def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:
-        sent = self._publish(self._ensure_channel(), batch)
-        try:
-            return [confirm.exception(time_left(threading.TIMEOUT_MAX)) for _, confirm in sent]
-        except BaseException:
-            _cancel_unconfirmed(sent)
-            raise
+        return _wait_for_errors(*self._publish(self._ensure_channel(), batch))
 
     async def _publish_numbered(
         self, connection: Connection, publisher: tuple[str, int], batch: OutgoingBatch
@@ -419,14 +399,13 @@ class BlockingTransport(Transport):
         except IndexError:
             channel = connection.channel(publisher=publisher)
 
-        def write() -> list[tuple[OutgoingMessage, Future[None]]]:
+        def write() -> tuple[list[PendingPublish], Future[None]]:
             lowlevel.set_publisher(channel, publisher)
             return self._publish(channel, batch)
 
         with ExitStack() as on_failure:
             on_failure.callback(channel.close)  # it may have unconfirmed messages
-            sent = lowlevel.write_at_once(connection, write)
-            errors = [confirm.exception(time_left(threading.TIMEOUT_MAX)) for _, confirm in sent]
+            errors = _wait_for_errors(*lowlevel.write_at_once(connection, write))
             if not any(errors):
                 on_failure.pop_all()
                 idle.append(channel)
@@ -435,19 +414,13 @@ class BlockingTransport(Transport):
     async def _publish_and_await(
         self, deadline: Deadline, batch: OutgoingBatch
     ) -> list[BaseException | None]:
-        sent = self._publish(self._ensure_channel(), batch)
-        errors: list[BaseException | None] = []
-        for _, confirm in sent:
-            try:
-                await await_future_with_timeout(confirm, deadline.wait_s)
-            except ClientError as error:
-                errors.append(error)
-            except BaseException:
-                _cancel_unconfirmed(sent)
-                raise
-            else:
-                errors.append(None)
-        return errors
+        sent, answered = self._publish(self._ensure_channel(), batch)
+        try:
+            await await_future_with_timeout(answered, deadline.wait_s)
+        except BaseException:
+            answered.cancel()
+            raise
+        return [pending.error for pending in sent]
 
     def _to_operational_error(self, error: ClientError | TimeoutError) -> OperationalError:
         connection = self._connection
@@ -656,7 +629,12 @@ def _close_after(error: BaseException, channel: Channel) -> None:
     run_within(0 if isinstance(error, TimedOut) else inf, channel.close)
 
 
-def _cancel_unconfirmed(sent: Sequence[tuple[OutgoingMessage, Future[None]]]) -> None:
-    """Cancel the unconfirmed publishes, so they aren't resent after the call has failed."""
-    for _, confirm in sent:
-        confirm.cancel()
+def _wait_for_errors(
+    sent: Sequence[PendingPublish], answered: Future[None]
+) -> list[BaseException | None]:
+    try:
+        answered.result(time_left(threading.TIMEOUT_MAX))
+    except BaseException:
+        answered.cancel()  # nothing may be resent after the call has failed
+        raise
+    return [pending.error for pending in sent]

@@ -116,4 +116,8 @@ class Endpoint:
             async with transport.background:
                 await self._results.receive_in_loop(transport)
                 with self._transports.using(transport):
-                    yield transport.inner
+                    try:
+                        yield transport.inner
+                    finally:
+                        if self._transports.buffers:
+                            await self._transports.drain_buffers()

@@ -30,11 +30,18 @@ class Transport(Protocol):
     def is_reconnecting(self) -> bool:
         """Whether a request would have to wait for the connection."""
 
+    @property
+    def is_blocked_by_caller(self) -> bool:
+        """Whether the transport stands still while the current code blocks."""
+
     def send(self, batch: OutgoingBatch) -> None:
         """Publish messages, and wait until the broker has all of them."""
 
     async def send_async(self, batch: OutgoingBatch) -> None:
         """Like `send`, for trio and asyncio."""
+
+    def start_sending(self, batch: OutgoingBatch) -> Future[None]:
+        """Like `send`, in the background. The end of an `open` block waits for it."""
 
     def run_operation(self, operation: Operation[T]) -> T:
         """Run an operation on a channel of its own, and return its result."""

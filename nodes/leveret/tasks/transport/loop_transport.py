@@ -75,6 +75,10 @@ class LoopTransport(Transport):
     def is_reconnecting(self) -> bool:
         return not self._connection.is_connected
 
+    @property
+    def is_blocked_by_caller(self) -> bool:
+        return self.background.is_blocked_by_caller
+
     @contextmanager
     def _timeout(self) -> Generator[None]:
         timeout_s = self._conf.task_publish_timeout
@@ -91,6 +95,9 @@ class LoopTransport(Transport):
 
     async def send_async(self, batch: OutgoingBatch) -> None:
         await self.background.run_from_any_loop(partial(self._send, batch))
+
+    def start_sending(self, batch: OutgoingBatch) -> Future[None]:
+        return self.background.submit(partial(self._send, batch), must_finish=True)
 
     async def _send(self, batch: OutgoingBatch) -> None:
         if self._direct_replies is not None:

@@ -18,6 +18,7 @@ from leveret.client import (
     Unroutable,
 )
 from leveret.client.errors import is_permanent
+from leveret.client.lowlevel import encode_header
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.batch import is_call
 from leveret.tasks.protocol.routing import KNOWN_QUEUES_MAX
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from leveret.client import Queue as DeclaredQueue
+    from leveret.client.core.bulk import EncodedPublish
     from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
     from leveret.tasks.protocol.operations import Operation, OperationChannel
     from leveret.tasks.protocol.routing import Exchange, Queue
@@ -156,6 +158,25 @@ class PublishPlanner:
         if refusal is not None:
             batch.messages = refused + batch.messages
             raise refusal
+
+
+def encode_messages(batch: OutgoingBatch) -> list[EncodedPublish]:
+    """Return a batch's messages in the form in which a channel takes them.
+
+    Raises:
+        TypeError, ValueError: a property can't be sent.
+    """
+    return [
+        (
+            one.exchange,
+            one.routing_key,
+            one.header or encode_header(one.properties, one.body),
+            one.body,
+            is_mandatory(one),
+            one.declare,
+        )
+        for one in batch.messages
+    ]
 
 
 def is_mandatory(outgoing: OutgoingMessage) -> bool:

@@ -7,16 +7,19 @@ import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from math import inf
 from threading import RLock
 from typing import Final, Protocol
 
 from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.client.loops import current_loop
 from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.results.queue import ResultQueue
 
 from .blocking_transport import BlockingTransport
 from .interface import Transport
 from .loop_transport import LoopTransport
+from .send_buffer import SendBuffer
 
 _own_transport: Final[ContextVar[LoopTransport | None]] = ContextVar("own_transport", default=None)
 """The transport of the `open` block that the current code has entered last."""
@@ -40,6 +43,8 @@ class Transports:
         self._blocking: BlockingTransport | None = None
         self._opened: list[LoopTransport] = []
         self._locks: dict[int, RLock] = {}
+        self.buffers: set[SendBuffer] = set()
+        """Those of the open pipelines, which are sent before a connection closes."""
 
     def for_thread(self) -> Transport:
         """Return the transport for a call that blocks, and so can't use the caller's own loop."""
@@ -120,8 +125,16 @@ class Transports:
                 return queue
         return None
 
+    async def drain_buffers(self) -> None:
+        """Wait until the open pipelines have sent their calls so far."""
+        with current_loop().cleanup_scope(inf):
+            for buffer in self.buffers.copy():
+                await buffer.drain_async()
+
     def close(self) -> None:
         """Close the blocking transport. The next call opens a new one."""
+        for buffer in self.buffers.copy():
+            buffer.drain(self.for_thread)
         transport = self._blocking
         self._blocking = None
         if transport is not None:

@@ -12,6 +12,7 @@ from leveret.extensions.run_states import RunState
 from leveret.task_protocol.histories import names
 from leveret.tasks.protocol.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.protocol.operations import OperationChannel
+from leveret.tasks.sending.destinations import destination_for
 from leveret.tasks.sending.outbox.starts import PendingStart
 
 from .state_reader import find_state
@@ -51,7 +52,8 @@ class RunAddress:
         return names.split_history_queue_name(self.queue)[1]
 
     def wait(self, deadline: Deadline = NO_DEADLINE, limit_s: float | None = None) -> None:
-        """Locate the run. Block while its start is in an outbox, as `PendingStart.wait` does."""
+        """Locate the run. Block while its start is in a pipeline or in an outbox."""
+        destination_for(self._app).flush(deadline)
         if not self._is_located:
             self._app._transports.for_thread().run_operation(self.locate)
         for queue in self._possible_queues():
@@ -61,6 +63,7 @@ class RunAddress:
 
     async def wait_async(self, limit_s: float | None = None) -> None:
         """Like `wait`, for trio and asyncio."""
+        await destination_for(self._app).flush_async()
         if not self._is_located:
             await self._app._transports.for_loop().run_operation_async(self.locate)
         for queue in self._possible_queues():

@@ -34,6 +34,8 @@ class DirectSends(Destination):
     on_change: gets the name and the record of a call that a replay makes with other arguments.
     """
 
+    is_broker = False
+
     def __init__(
         self,
         history: History,

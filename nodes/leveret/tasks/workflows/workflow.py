@@ -186,7 +186,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         return self._start_once(self._start, self.run(id), args, kwargs)
 
     def _start(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
-        destination_for(self.app).submit(self.app, self._prepare_start(run, args, kwargs))
+        destination_for(self.app).submit(self.app, self._prepare_start(run, args, kwargs), run)
         return run
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
@@ -202,7 +202,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
         async def start() -> Run[T]:
             await self.app._results.prepare_reply_to()
-            await destination.submit_async(self.app, self._prepare_start(run, args, kwargs))
+            await destination.submit_async(self.app, self._prepare_start(run, args, kwargs), run)
             return run
 
         blocking = partial(self._start_once, self._start, run, args, kwargs)
@@ -419,6 +419,7 @@ class Run(Generic[T]):
     def result(self, timeout: float | None = None) -> T:
         """Wait for the end of the run. Return its value, or raise its exception."""
         deadline = self._start_deadline(timeout)
+        destination_for(self._app).flush(deadline)
         answer = self._result
         watch = self._with_value(Watch(new_id()), None)
         if answer is None:
@@ -438,6 +439,7 @@ class Run(Generic[T]):
         return self._await_result().__await__()
 
     async def _await_result(self) -> T:
+        await destination_for(self._app).flush_async()
         answer = self._result
         watch = self._with_value(Watch(new_id()), None)
         if answer is None:

@@ -1,0 +1,48 @@
+"""Publishes several messages, each of which succeeds or fails by itself."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeAlias
+
+from leveret.client.errors import InvalidArgument, MessageTooLarge
+
+from .window import PendingPublish
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from leveret.amqp.fields import Value
+
+    from .channel import ChannelCore
+    from .owners import Owner
+
+EncodedPublish: TypeAlias = "tuple[str, str, bytes, bytes, bool | None, Mapping[str, Value] | None]"
+"""The exchange, routing key, header, body, `mandatory` and `declare` of `ChannelCore.publish`."""
+
+
+def publish_each(
+    channel: ChannelCore,
+    messages: Iterable[EncodedPublish],
+    sent: list[PendingPublish],
+    owner: Owner | None = None,
+) -> None:
+    """Publish messages, and add their futures to `sent`, which the caller keeps after an error.
+
+    Raises:
+        ClientError: the channel is closed.
+    """
+    for exchange, routing_key, header, body, mandatory, declare in messages:
+        try:
+            pending = channel.publish(
+                exchange,
+                routing_key,
+                header,
+                body,
+                mandatory=mandatory,
+                declare=declare,
+                owner=owner,
+            )
+        except (InvalidArgument, MessageTooLarge) as error:
+            pending = PendingPublish(exchange, routing_key, header, body, bool(mandatory))
+            pending.fail(error)
+        sent.append(pending)
