@@ -534,9 +534,20 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
         ContentDisallowed: the content type isn't allowed.
         InvalidTaskError: the message isn't a valid task.
     """
+    return decode_decompressed(properties, decompressed(properties, body), accept)
+
+
+def decompressed(properties: Properties, body: bytes) -> bytes:
+    """Return a message's body without its compression, if it has any."""
+    headers = properties.headers
+    if headers and "compression" in headers:
+        return serialization.decompress(body, str(headers["compression"]))
+    return body
+
+
+def decode_decompressed(properties: Properties, body: bytes, accept: frozenset[str]) -> Request:
+    """Like `decode`, for a body from `decompressed`."""
     headers: dict[str, Any] = properties.headers or {}
-    if "compression" in headers:
-        body = serialization.decompress(body, str(headers["compression"]))
     decoded = serialization.decode(properties.content_type, body, accept, headers.get(TYPES_HEADER))
     if "task" not in headers:
         return _decode_protocol_1(properties, decoded)

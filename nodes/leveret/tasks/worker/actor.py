@@ -161,6 +161,9 @@ class WorkerActor(Actor[WorkerMessage]):
         if action in _ACCEPTING_ACTIONS:
             self._attempts.add(attempt)
             self._spawn(delivery, queue, self._run_attempt, attempt, action)
+        elif action is Action.SET_ASIDE:
+            set_aside = self.pipeline.admission.set_aside
+            self._spawn(delivery, queue, set_aside, delivery, attempt.facts.delay_s)
         elif action is Action.SKIP:
             log.info(
                 "task %s has already ended, so the worker skips this duplicate delivery",

@@ -10,6 +10,8 @@ from copy import copy
 from datetime import UTC, datetime
 from typing import Any
 
+import trio
+
 from leveret.client import Message
 from leveret.task_protocol import clock
 from leveret.tasks.app.task import Task
@@ -30,6 +32,7 @@ from .attempts.decisions import (
     decide_action,
 )
 from .attempts.keys import attempt_key
+from .attempts.timing import POLL_INTERVAL_S
 from .conditions.order import StartConditions
 from .intake.delays import postpone
 from .ownership.owner import TaskOwnership
@@ -78,7 +81,9 @@ class Admission:
             InvalidMessage, UnknownTask: this worker can't run it.
         """
         try:
-            request = message.decode(delivery.properties, delivery.body, self._accept)
+            body = message.decompressed(delivery.properties, delivery.body)
+            self._worker.prefetch.record_size(len(body))
+            request = message.decode_decompressed(delivery.properties, body, self._accept)
         except Exception as error:  # messages are untrusted
             raise InvalidMessage(error) from error
         if self._worker.app.conf.task_hide_arguments:  # its sender may lack the setting
@@ -111,6 +116,8 @@ class Admission:
             is_redelivered=delivery.redelivered,
             is_resent=is_resent,
             can_isolate=self._can_isolate,
+            size_bytes=len(body),
+            can_postpone=self._transport.connection.capabilities.is_leveret,
         )
         claim = StartClaim(request, delivery, self._journal)
         return Attempt(task, request, delivery, receipt, queue=queue, facts=facts, claim=claim)
@@ -132,6 +139,7 @@ class Admission:
         stored = self._worker.revocations
         facts.may_be_revoked = stored.can_match and stored.may_include(request)
         facts.is_expired = request.expires is not None and request.expires <= clock.now()
+        facts.has_room = self._worker.held_messages.has_room_for(facts.size_bytes)
         self._conditions.measure_waits(attempt)
         action = decide_action(facts)
         if self._worker.is_giving_back and action not in {Action.LOOK_UP, Action.SKIP}:
@@ -167,6 +175,23 @@ class Admission:
         else:
             facts.can_postpone = False
         return facts
+
+    async def set_aside(self, delivery: Message, delay_s: float) -> None:
+        """Keep a message without its body for `delay_s`, for a broker that can't delay it.
+
+        Raises:
+            RequeueMessage: always, so that the broker delivers the body again.
+        """
+        delivery.body = b""
+        due_at = trio.current_time() + delay_s
+
+        async def wait() -> None:
+            while trio.current_time() < due_at and not delivery.is_stale:  # noqa: ASYNC110
+                await trio.sleep_until(min(due_at, trio.current_time() + POLL_INTERVAL_S))
+
+        await self._worker.held_messages.hold_until(wait)
+        await self._worker.prefetch.update()  # first, or all that are due would return at once
+        raise RequeueMessage
 
 
 def _apply_default_expiry(task: Task[..., Any, Any], request: Request, sent_ms: Any) -> None:

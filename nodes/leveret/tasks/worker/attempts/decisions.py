@@ -37,6 +37,8 @@ class Action(Enum):
     """Ask the broker whether the call is revoked, then decide again."""
     POSTPONE = auto()
     """Return the message to the broker with a delay."""
+    SET_ASIDE = auto()
+    """Forget the message's body, and have the broker deliver it again when the call is due."""
     REVOKE = auto()
     """Report the task as revoked or expired."""
     FAIL = auto()
@@ -70,10 +72,19 @@ class DeliveryFacts(Struct, gc=False):
     """How long it is until the call is due."""
     expected_wait_s: float = 0.0
     """How long the call would wait in vain for what others hold, such as a permit or a key."""
+    size_bytes: int = 0
+    """The size of the message's body, without compression."""
+    has_room: bool = True
+    """Whether the worker has the memory to let the call wait."""
     can_postpone: bool = True
     has_waited: bool = False
     has_finished: bool | None = None
     """Whether this attempt has finished on any worker, or None before the lookup."""
+
+    @property
+    def blocks_queue(self) -> bool:
+        """Whether no other call may take its place while it waits, because none could leave."""
+        return not (self.has_room or self.can_postpone)
 
 
 def decide_action(facts: DeliveryFacts) -> Action:
@@ -88,10 +99,13 @@ def decide_action(facts: DeliveryFacts) -> Action:
     if facts.may_be_revoked and not (facts.is_revoked or facts.has_checked_revoked):
         return Action.CHECK_REVOKED
     is_long_wait = facts.delay_s >= POSTPONE_MIN_S or facts.expected_wait_s >= POSTPONE_MIN_S
-    if is_long_wait and facts.can_postpone and not facts.is_revoked:
+    must_leave = facts.delay_s > 0 and not facts.has_room
+    if (is_long_wait or must_leave) and facts.can_postpone and not facts.is_revoked:
         return Action.POSTPONE
     if facts.is_revoked or facts.is_expired:
         return Action.REVOKE
+    if must_leave:
+        return Action.SET_ASIDE
     if not facts.can_isolate:
         return Action.RUN
     # With early acknowledgements, a redelivered task has never started.

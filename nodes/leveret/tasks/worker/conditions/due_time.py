@@ -46,7 +46,7 @@ async def wait_until_due(proceed: Proceed, start: Start) -> TaskResult:
     attempt.claim.wait_for(Resource.ETA)
     remaining_s = attempt.facts.delay_s
     while remaining_s:
-        await start.worker.held_messages.hold_for(remaining_s)
+        await start.worker.held_messages.hold_for(remaining_s, attempt.facts.size_bytes)
         remaining_s = delay_s(attempt)
         if remaining_s >= POSTPONE_MIN_S:
             raise MustWait(remaining_s)

@@ -303,7 +303,7 @@ class ClusterLimiter:
     def overflow_delay_s(self, attempt: Attempt) -> float:
         """Return how long the broker should keep a call that has no room here, or 0 if it has."""
         task = attempt.task
-        if self.waiting_count < WAITING_TASKS_MAX or task.ordered_by:
+        if (self.waiting_count < WAITING_TASKS_MAX and attempt.facts.has_room) or task.ordered_by:
             return 0.0
         try:
             names = [pool.name for pool, _ in _pools_of(task, attempt.request, attempt.queue)]
@@ -316,7 +316,11 @@ class ClusterLimiter:
         if busy_lists:
             return max(busy_lists, key=len).schedule_overflow()
         task_list = self._task_lists[task.name]
-        if task_list and self.waiting_count >= WAITING_TASKS_MAX + WAITING_TASKS_RESERVE:
+        has_reserve = (
+            self.waiting_count < WAITING_TASKS_MAX + WAITING_TASKS_RESERVE
+            and self._worker.held_messages.has_room_for(attempt.facts.size_bytes, factor=2)
+        )
+        if task_list and not has_reserve:
             return task_list.schedule_overflow()
         return 0.0
 
@@ -328,7 +332,9 @@ class ClusterLimiter:
         try:
             async with AsyncExitStack() as turns:
                 await self._worker.held_messages.hold_until(
-                    partial(self._take_permits, attempt, pools, permit, turns)
+                    partial(self._take_permits, attempt, pools, permit, turns),
+                    attempt.facts.size_bytes,
+                    blocks=attempt.facts.blocks_queue,
                 )
                 await self._prepare_start(permit)
         except ClientError as error:
@@ -363,7 +369,8 @@ class ClusterLimiter:
             for pool, _ in pools:
                 await pool.wait_list.admit(permit, permit.group)
             # Like a plain call that waits for a slot, this one makes no room for more deliveries.
-            with self._worker.prefetch.room_for(-1) if task_list.is_full else nullcontext():
+            gives_up_room = task_list.is_full and not attempt.facts.blocks_queue
+            with self._worker.prefetch.room_for(-1) if gives_up_room else nullcontext():
                 await task_list.admit(permit, permit.group)
             for pool, report in pools:
                 permit.release_slot()  # the calls that are ahead of it need slots

@@ -196,10 +196,13 @@ class UniqueKeyManager:
             "x-group-limit" in request.headers or self._waiting_count >= WAITING_CALLS_MAX
         )
         can_leave = self._transport.connection.capabilities.is_leveret
+        if attempt.facts.can_postpone and not (is_ordered or attempt.facts.has_room):
+            raise MustWait(RETRY_DELAY_MAX_S)
         self._waiting_count += 1
         try:
             with trio.move_on_after(RETRY_DELAY_MAX_S if must_leave and can_leave else inf):
-                return await self._held_messages.hold_until(partial(self._poll, line, key, request))
+                poll = partial(self._poll, line, key, request)
+                return await self._held_messages.hold_until(poll, attempt.facts.size_bytes)
             raise MustWait(RETRY_DELAY_MAX_S)
         finally:
             self._waiting_count -= 1

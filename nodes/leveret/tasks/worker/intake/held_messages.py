@@ -6,14 +6,17 @@ stops requeues them.
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 import trio
 
 from leveret.client import ClientError, ConnectionClosed
 from leveret.tasks.worker.attempts.decisions import RequeueMessage
 
-from .prefetch import AdaptivePrefetch
+from .prefetch import PREFETCH_BYTES_MAX, PREFETCH_EXTRA_MAX, AdaptivePrefetch
+
+SMALL_BYTES_MAX: Final = PREFETCH_BYTES_MAX // PREFETCH_EXTRA_MAX
+"""A message of up to this size takes about as much memory as the worker's own record of it."""
 
 T = TypeVar("T")
 
@@ -32,14 +35,25 @@ class HeldMessages:
         self._prefetch = prefetch
         self._is_closed = False
         self._wait_scopes: set[trio.CancelScope] = set()
+        self._held_bytes = 0
 
-    async def hold_for(self, seconds: float) -> None:
+    def has_room_for(self, size_bytes: int, *, factor: int = 1) -> bool:
+        """Return whether another message of this size may wait. There is room for one per slot.
+
+        factor: multiplies the room, for a message that is more urgent than those that wait.
+        """
+        if size_bytes <= SMALL_BYTES_MAX:
+            return True
+        room_bytes = max(PREFETCH_BYTES_MAX, self._prefetch.slot_count * size_bytes)
+        return self._held_bytes <= factor * room_bytes
+
+    async def hold_for(self, seconds: float, size_bytes: int = 0) -> None:
         """Keep a message waiting in the worker for the given number of seconds.
 
         Raises:
             RequeueMessage: the worker is shutting down.
         """
-        await self.hold_until(partial(trio.sleep, seconds))
+        await self.hold_until(partial(trio.sleep, seconds), size_bytes)
 
     async def requeue_after(self, error: ClientError, delay_s: float) -> NoReturn:
         """Raise `RequeueMessage`. Unless the connection broke, wait first, or the error repeats."""
@@ -47,20 +61,27 @@ class HeldMessages:
             await self.hold_for(delay_s)
         raise RequeueMessage from error
 
-    async def hold_until(self, ready: Callable[[], Awaitable[T]]) -> T:
+    async def hold_until(
+        self, ready: Callable[[], Awaitable[T]], size_bytes: int = 0, *, blocks: bool = False
+    ) -> T:
         """Hold a message until `ready` returns, and pass its value on.
+
+        size_bytes: its size, if a whole backlog can wait for the same reason.
+        blocks: don't let the broker deliver another message in its place.
 
         Raises:
             RequeueMessage: the worker is shutting down.
         """
         scope = trio.CancelScope()
         self._wait_scopes.add(scope)
+        self._held_bytes += size_bytes
         try:
-            with self._prefetch.room_for(1), scope:
+            with self._prefetch.room_for(0 if blocks else 1), scope:
                 if not self._is_closed:
                     return await ready()
         finally:
             self._wait_scopes.remove(scope)
+            self._held_bytes -= size_bytes
         raise RequeueMessage
 
     def requeue_all(self) -> None:

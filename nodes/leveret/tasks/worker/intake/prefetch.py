@@ -3,8 +3,11 @@
 Without prefetching, a worker waits for the broker between tasks. With too much, it keeps work from
 idle workers. So it prefetches about 50 ms of work: nothing for tasks that take seconds, and
 hundreds of messages for tasks that take microseconds. Whoever holds messages back asks for room.
+
+AMQP counts messages, not bytes. So the count also follows the size of the latest deliveries.
 """
 
+from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Final
@@ -16,6 +19,8 @@ from leveret.client import Channel
 PREFETCH_WORK_S: Final = 0.05
 PREFETCH_EXTRA_MAX: Final = 1_000
 """A lower limit would save memory, but slow down a worker whose broker is far away."""
+PREFETCH_BYTES_MAX: Final = 16 * 2**20
+"""Bounds the calls that wait for a slot, those that wait for a condition, and each batch."""
 PREFETCH_COUNT_MAX: Final = 65_535
 """AMQP's prefetch count has 16 bits."""
 CHECK_DELAY_S: Final = 0.025
@@ -55,6 +60,11 @@ class AdaptivePrefetch:
         self.granted_count = 0
         """The count that the broker was last told."""
         self._mean_runtime_s = PREFETCH_WORK_S * self.slot_count
+        self._recent_sizes: deque[int] = deque()
+        """The sizes of the latest calls: no more than it takes to reach `PREFETCH_BYTES_MAX`."""
+        self._recent_bytes = 0
+        self.fitting_count = PREFETCH_COUNT_MAX
+        """How many calls like the latest ones fit into `PREFETCH_BYTES_MAX`."""
         self._outdated = trio.Event()
         self._resized = trio.Event()
 
@@ -120,6 +130,20 @@ class AdaptivePrefetch:
         if self._is_count_outdated():  # otherwise, each call of a light load would start a timer
             self._outdated.set()
 
+    def record_size(self, size_bytes: int) -> None:
+        """Note the size of a call that has arrived. Large calls lower the count at once."""
+        sizes = self._recent_sizes
+        sizes.append(size_bytes)
+        total = self._recent_bytes + size_bytes
+        while len(sizes) > PREFETCH_EXTRA_MAX or total - sizes[0] >= PREFETCH_BYTES_MAX:
+            total -= sizes.popleft()
+        self._recent_bytes = total
+        earlier_count = self.fitting_count
+        self.fitting_count = count = PREFETCH_BYTES_MAX * len(sizes) // (total or 1)
+        is_limiting = count < self.granted_count or earlier_count < self.granted_count
+        if is_limiting and self._is_count_outdated():
+            self._resized.set()
+
     def forget_runtimes(self) -> None:
         """Stop prefetching until further tasks have turned out to be short."""
         self._mean_runtime_s = max(self._mean_runtime_s, PREFETCH_WORK_S * self.slot_count)
@@ -154,7 +178,7 @@ class AdaptivePrefetch:
     def extra_count(self) -> int:
         """The number of messages to prefetch beyond those that are running or held."""
         if self._multiplier is not None:
-            return self.concurrency * (self._multiplier - 1)
+            return min(self.concurrency * (self._multiplier - 1), self.fitting_count)
         return self.short_task_count
 
     @property
@@ -167,4 +191,4 @@ class AdaptivePrefetch:
     def short_task_count(self) -> int:
         """How many tasks the worker finishes in about `PREFETCH_WORK_S`, up to a limit."""
         ahead = int(self.slot_count * PREFETCH_WORK_S / max(self._mean_runtime_s, 1e-6))
-        return min(ahead if ahead > 1 else 0, PREFETCH_EXTRA_MAX)
+        return min(ahead if ahead > 1 else 0, PREFETCH_EXTRA_MAX, self.fitting_count)

@@ -55,7 +55,10 @@ class OwnershipByTaskId(OwnershipScheme):
             try:
                 # Holding it lets the next message in, which only helps if that one can start.
                 is_busy = worker.pools.count_waiting() > worker.prefetch.extra_count
-                await (wait() if is_busy else self._worker.held_messages.hold_until(wait))
+                if is_busy or not facts.has_room:
+                    await wait()
+                else:
+                    await worker.held_messages.hold_until(wait, facts.size_bytes)
             except RequeueMessage:
                 if worker.is_giving_back:
                     raise
