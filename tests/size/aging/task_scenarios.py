@@ -44,6 +44,22 @@ async def async_calls(site):
         await app.AsyncResult(site.new_name())
 
 
+@repeats(App="pipeline", Pipeline="flush")
+def pipelines(site):
+    with site.app.pipeline() as pipeline:
+        result = site.app.tasks["echo"].delay()
+        pipeline.flush()
+    result.get()
+
+
+@repeats(Pipeline="flush_async")
+async def async_pipelines(site):
+    async with site.async_app.pipeline() as pipeline:
+        result = await site.async_app.tasks["echo"].send()
+        await pipeline.flush_async()
+    await result
+
+
 @repeats(Task="apply_async")
 def calls_to_new_queues(site):
     name = site.new_name()
