@@ -6,13 +6,14 @@ spent in the broker, if that can delay messages.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime
 from typing import Any
 
 import trio
 
-from leveret.client import Message
+from leveret.client import ClientError, Message
 from leveret.task_protocol import clock
 from leveret.tasks.app.task import Task
 from leveret.tasks.config import dialects
@@ -190,7 +191,8 @@ class Admission:
                 await trio.sleep_until(min(due_at, trio.current_time() + POLL_INTERVAL_S))
 
         await self._worker.held_messages.hold_until(wait)
-        await self._worker.prefetch.update()  # first, or all that are due would return at once
+        with suppress(ClientError):  # no other error may settle a message that lacks its body
+            await self._worker.prefetch.update()  # first, or all that are due return at once
         raise RequeueMessage
 
 
