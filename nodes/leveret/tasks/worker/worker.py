@@ -444,6 +444,7 @@ class Worker(WorkerState):
                 report_failure=partial(report_failure, self.app),
                 watch_steps=long_work.sources.append,
                 stop=self._stop_requested,
+                slot_count=self.concurrency,
             )
             threads.close()
 

@@ -121,6 +121,8 @@ class WorkflowWorkerContext:
     """An event that is set when the worker stops. No step function begins after that."""
     has_waiting_runs: Callable[[], bool]
     """A function that returns whether other workflow runs may be waiting for this worker."""
+    holds_up_others: Callable[[list[DeliveredRecord]], bool]
+    """A function that returns whether a run's wake-ups take memory that other runs need."""
     leave_batch: Callable[[str], None]
     """A function that stops the next batch of runs from waiting for the given run."""
     has_lone_run: Callable[[], bool]
@@ -670,6 +672,7 @@ class WorkflowActivation:
             reader.follows_crash  # or a run that only waits could be paused for further crashes
             or self._history.pause_record is not None  # only a new activation resumes it
             or self._parent_linger_remaining_s(steps) <= 0
+            or self._worker.holds_up_others(self._wakeups)
             or (
                 not self._workflow.is_ordered_until_end  # the next run of its key is waiting
                 and any(wakeup.holds_ordered_key for wakeup in self._wakeups)

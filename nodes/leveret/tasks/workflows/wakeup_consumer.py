@@ -29,6 +29,7 @@ from .errors import UnknownRun
 from .large_runs import LargeRuns
 from .lock import NO_TIMEOUT_CONSUMER_ARGUMENTS
 from .signal_sources import forward_as_signals
+from .wakeup_prefetch import WakeupPrefetch
 from .writer import RunWriter, publish_confirmed
 
 if TYPE_CHECKING:
@@ -71,11 +72,13 @@ async def serve_workflows(
     report_failure: FailureReporter,
     watch_steps: Callable[[Callable[[], Iterable[RunningWork]]], None],
     stop: trio.Event,
+    slot_count: int,
 ) -> None:
     """Continue runs until `stop` is set, and return when their last steps have ended.
 
     in_thread: runs a function in a thread.
     watch_steps: gets a function for each workflow, which lists its running steps.
+    slot_count: how many runs of a workflow may be in memory, however large their wake-ups are.
     """
     workflow_list = list(workflows)
     if not workflow_list:
@@ -90,7 +93,7 @@ async def serve_workflows(
         async with trio.open_nursery() as nursery:
             for workflow in workflow_list:
                 consumer = WakeupConsumer(
-                    workflow, transport, in_thread, report_failure, stop, large_runs
+                    workflow, transport, in_thread, report_failure, stop, large_runs, slot_count
                 )
                 watch_steps(consumer.running_work)
                 nursery.start_soon(
@@ -131,24 +134,27 @@ class WakeupConsumer:
         report_failure: FailureReporter,
         stop: trio.Event,
         large_runs: LargeRuns,
+        slot_count: int,
     ) -> None:
         self.queue = messages.wakeup_queue(workflow.name)
         self._workflow = workflow
         self._transport = transport
         self._stop = stop
+        self._wakeups: dict[str, list[DeliveredRecord]] = {}
+        """The pending wake-ups of each run, by the name of its history queue."""
+        self._prefetch = WakeupPrefetch(self._wakeups, WAKEUP_PREFETCH, slot_count)
         self._worker = WorkflowWorkerContext(
             transport,
             in_thread,
             report_failure,
             stop,
             self._has_backlog,
+            self._prefetch.holds_up_others,
             self._leave_batch,
             self._has_lone_run,
             self._postpone_wakeups,
             large_runs,
         )
-        self._wakeups: dict[str, list[DeliveredRecord]] = {}
-        """The pending wake-ups of each run, by the name of its history queue."""
         self._activations: dict[str, WorkflowActivation] = {}
         self._next_batch: list[str] = []
         """The woken runs that will be started in the next batch."""
@@ -180,6 +186,7 @@ class WakeupConsumer:
             ) as deliveries:
                 with trio.CancelScope() as scope:
                     self._nursery.start_soon(self._cancel_when_stopped, scope)
+                    self._nursery.start_soon(self._prefetch.follow_sizes, channel)
                     await deliveries.hand_to(self._on_wakeup)
 
     async def _declare_listing_exchanges(self) -> None:
@@ -190,11 +197,13 @@ class WakeupConsumer:
     async def _cancel_when_stopped(self, scope: trio.CancelScope) -> None:
         await self._stop.wait()
         scope.cancel()
+        self._prefetch.close()
         for activation in self._activations.values():
             activation.reader.notify()
 
     def _has_backlog(self) -> bool:
-        return sum(map(len, self._wakeups.values())) >= BACKLOG_WAKEUPS_MIN
+        count = sum(map(len, self._wakeups.values()))
+        return count >= BACKLOG_WAKEUPS_MIN * self._prefetch.count / WAKEUP_PREFETCH
 
     def _has_lone_run(self) -> bool:
         return len(self._current_batch) <= 1 and not self._next_batch
@@ -204,6 +213,7 @@ class WakeupConsumer:
             wakeup = DeliveredRecord.from_message(message)
         except Exception:  # noqa: BLE001 - anybody may write anything into a queue
             wakeup = DeliveredRecord(UnknownRecord(), message)
+        self._prefetch.on_wakeup(wakeup)
         record = wakeup.record
         run = record.run
         early_ms = record.due_ms - messages.now_ms() if type(record) is Timer else 0
