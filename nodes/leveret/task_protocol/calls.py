@@ -85,13 +85,14 @@ def _is_cheap_to_repr(value: Any) -> bool:
     kind = type(value)
     if (kind is not tuple and kind is not dict) or len(value) > _bounded_repr.maxtuple:
         return False
-    parts = value if kind is tuple else (*value, *value.values())
-    for one in parts:
-        if type(one) is str:
+    for one in value if kind is tuple or not value else (*value, *value.values()):
+        one_kind = type(one)
+        if one_kind is int:
+            if one.bit_length() > _SMALL_INT_BITS_MAX:
+                return False
+        elif one_kind is str:
             if len(one) > _SHORT_STRING_MAX:
                 return False
-        elif type(one) not in _SCALAR_TYPES or (
-            type(one) is int and one.bit_length() > _SMALL_INT_BITS_MAX
-        ):
+        elif one_kind not in _SCALAR_TYPES:
             return False
     return True

@@ -196,9 +196,11 @@ class Task(RunnableTask[P, R, T]):
         """
         args = tuple(args or ())
         kwargs = dict(kwargs or {})
-        given = {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
-        options |= {name: value for name, value in given.items() if value is not None}
-        with_text_ids(options)
+        if not (task_id is link is link_error is shadow is None):
+            given = {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
+            options |= {name: value for name, value in given.items() if value is not None}
+        if options:
+            with_text_ids(options)
         self.check(args, kwargs)
         app = self.app
         if app.conf.task_always_eager:

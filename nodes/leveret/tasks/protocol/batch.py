@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from leveret.client.lowlevel import encode_header
 from leveret.task_protocol import clock
 
 from .message import delay_ms
@@ -31,7 +30,7 @@ class OutgoingMessage(NamedTuple):
     queue: a queue to declare first, unless it is known to exist.
     declare: if given, declare the durable queue `routing_key` with these arguments first.
     context: the context variables of its publish signals.
-    header: the encoded properties, which are sent as they were when `encoded` was called.
+    header: the encoded properties, if they were fixed before the message is sent.
     """
 
     exchange: str
@@ -46,15 +45,9 @@ class OutgoingMessage(NamedTuple):
     def __reduce__(self) -> tuple[Any, ...]:
         return OutgoingMessage, self[:-2]  # a context can't be pickled
 
-    def encoded(self) -> OutgoingMessage:
-        """Return the message with its `header`, for sending it after its caller has returned.
-
-        Raises:
-            TypeError, ValueError: a property can't be sent.
-        """
-        return tuple.__new__(
-            OutgoingMessage, (*self[:-1], encode_header(self.properties, self.body))
-        )
+    def with_header(self, header: bytes) -> OutgoingMessage:
+        """Return the message with its encoded properties. This is quicker than `_replace`."""
+        return tuple.__new__(OutgoingMessage, (*self[:-1], header))
 
 
 def is_call(outgoing: OutgoingMessage) -> bool:

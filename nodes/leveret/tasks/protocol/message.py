@@ -12,6 +12,7 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import compress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self, TypeVar, cast
 
@@ -23,6 +24,7 @@ from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
 from leveret.tasks.exceptions import InvalidTaskError, Retry
 
 from . import serialization
+from .tagging import are_scalars
 
 if TYPE_CHECKING:
     from .task_context import TaskContext
@@ -95,6 +97,8 @@ _OPTIONAL_HEADERS: Final = (
     "stamped_headers",
     "stamps",
 )
+_get_optional_headers: Final = attrgetter(*_OPTIONAL_HEADERS)
+_NO_FOLLOW_UPS: Final = dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))
 
 
 _PROPERTY_NAMES: Final = tuple(name for name in Properties.__slots__ if not name.startswith("_"))
@@ -466,10 +470,9 @@ def encode(
         "ignore_result": request.ignore_result,
     }
     # Omit empty headers: each header costs more to encode and decode than most function calls.
-    for name in _OPTIONAL_HEADERS:
-        value = getattr(request, name)
-        if value:
-            headers[name] = value
+    optional = _get_optional_headers(request)
+    if any(optional):
+        headers.update(compress(zip(_OPTIONAL_HEADERS, optional, strict=True), optional))
     if request._snoozes:
         headers[SNOOZES_HEADER] = request._snoozes
     if request.group_index is not None:
@@ -511,6 +514,8 @@ def body_of(request: Request) -> list[Any]:
 def type_headers(body: Sequence[Any], encoded: serialization.EncodedBody) -> dict[str, str]:
     """Return the header with the type tags of a task's body, unless it needs none."""
     args, kwargs, embed = body
+    if embed == _NO_FOLLOW_UPS and are_scalars(args, kwargs):
+        return {}
     return serialization.type_headers([list(args), kwargs, embed], encoded)
 
 

@@ -67,6 +67,16 @@ def needs_no_tags(value: object, *, is_exact: bool) -> bool:
     return _TEXT.issuperset(map(type, keys)) and "__value__" not in keys  # see `lookalikes.py`
 
 
+def are_scalars(args: Iterable[object], kwargs: object) -> bool:
+    """Return whether a call has only arguments such as IDs and names, as most have."""
+    return (
+        type(kwargs) is dict
+        and KEPT_TYPES.issuperset(map(type, (*args, *kwargs.values())))
+        and _TEXT.issuperset(map(type, kwargs))
+        and "__value__" not in kwargs
+    )
+
+
 def _kinds_to_inspect(items: Iterable[Any]) -> set[type]:
     kinds = set(map(type, items)) - KEPT_TYPES
     if datetime in kinds and not any(map(zone_name, _only({datetime}, items))):

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import trio
 
 from leveret.client.loops import current_loop
+from leveret.client.lowlevel import encode_header
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.tasks.exceptions import PipelineError
 from leveret.tasks.protocol.batch import is_call
@@ -193,12 +194,13 @@ class Pipelined(Destination):
 
     def _encode(self, batch: OutgoingBatch, result: object) -> BufferedCall:
         """Encode the headers now, so that bad ones fail their call, and later edits don't count."""
-        messages = []
+        messages = batch.messages
+        messages += sent_events(self._app, messages)
         size = 0
-        for outgoing in batch.messages + sent_events(self._app, batch.messages):
-            encoded = outgoing.encoded()
-            messages.append(encoded)
-            size += len(encoded.body) + len(encoded.header or b"")
+        for index, outgoing in enumerate(messages):
+            header = encode_header(outgoing.properties, outgoing.body)
+            messages[index] = outgoing.with_header(header)
+            size += len(header) + len(outgoing.body)
         return BufferedCall(messages, batch.queues, size, result)
 
     def _add(self, call: BufferedCall) -> None:
