@@ -68,7 +68,8 @@ class Pattern:
             raise ValueError(*_compile_error(text)) from None
         self._matches_all = text == ".*"  # the usual permission, and PCRE2 is slow to call
         prefix = None if "|" in text else _LITERAL_PREFIX.match(text)
-        self._prefix = prefix[1].replace("\\", "") if prefix else ""
+        self.prefix = prefix[1].replace("\\", "") if prefix else ""
+        """The text with which every matching name starts. It may be empty."""
         self._over_limit_names: set[str] = set()
         self._over_limit_characters = 0
 
@@ -79,7 +80,7 @@ class Pattern:
         """
         if self._matches_all:
             return True
-        if not name.startswith(self._prefix) or name in self._over_limit_names:
+        if not name.startswith(self.prefix) or name in self._over_limit_names:
             return False
         subject = name if name.isascii() else _SURROGATE.sub("\ufffd", name)
         try:

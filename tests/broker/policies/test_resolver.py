@@ -188,3 +188,27 @@ def test_a_snapshot_keeps_the_rules_under_which_each_policy_was_saved(world: Wor
 
     assert restored.names(restored.queue("c")) == ("new", None)
     assert restored.names(restored.queue("q", "quorum")) == ("old", None)
+
+
+def test_a_lookup_tries_no_policy_of_other_tenants(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    for number in range(50):
+        world.set(f"tenant-{number}", rf"^tenant-{number}\.", priority=1)
+    world.set("fallback", "orders")
+    tried = []
+    matches = Pattern.matches
+    monkeypatch.setattr(Pattern, "matches", lambda *args: tried.append(args) or matches(*args))
+
+    assert ("tenant-7", None) == world.names(world.queue("tenant-7.orders"))
+    assert ("fallback", None) == world.names(world.queue("tenant-50.orders"))
+    assert world.policies.for_exchange(world.exchange("amq.topic")) is None
+    assert 3 == len(tried)
+
+
+@pytest.mark.parametrize("winner", ["^ab", "^abc$", "^a", "c$", "^x|^a"])
+def test_the_priority_decides_between_patterns_of_any_start(winner: str) -> None:
+    world = World()
+    for pattern in ("^ab", "^abc$", "^abcd", "^a", "c$", "^x|^a"):
+        world.set(pattern, pattern, priority=int(pattern == winner))
+
+    assert (winner, None) == world.names(world.queue("abc"))

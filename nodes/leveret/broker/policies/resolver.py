@@ -128,13 +128,36 @@ class _CompiledPolicy:
         return self.pattern is not None and self.pattern.matches(name)
 
 
+class _Rules:
+    """Policies in order of precedence, indexed by the literal start of their patterns.
+
+    So a policy for each queue or tenant doesn't slow down the lookups for all the others.
+    """
+
+    def __init__(self, ordered: list[_CompiledPolicy]) -> None:
+        self.all = ordered
+        self._places_by_prefix: dict[str, list[int]] = {}
+        for place, rule in enumerate(ordered):
+            if rule.pattern is not None:
+                self._places_by_prefix.setdefault(rule.pattern.prefix, []).append(place)
+        self._prefix_lengths = {len(prefix) for prefix in self._places_by_prefix}
+
+    def candidates(self, name: str) -> list[_CompiledPolicy]:
+        """Return the policies that may match a name, in order of precedence."""
+        places: list[int] = []
+        for length in self._prefix_lengths:
+            if length <= len(name):
+                places += self._places_by_prefix.get(name[:length], ())
+        return [self.all[place] for place in sorted(places)]
+
+
 class _VhostPolicies:
     """The policies of one virtual host, in order of precedence."""
 
     def __init__(self, rules: list[_CompiledPolicy]) -> None:
         rules.sort(key=lambda rule: (-rule.policy.priority, rule.policy.name))
-        self.user_policies = [rule for rule in rules if not rule.policy.is_operator]
-        self.operator_policies = [rule for rule in rules if rule.policy.is_operator]
+        self.user_policies = _Rules([rule for rule in rules if not rule.policy.is_operator])
+        self.operator_policies = _Rules([rule for rule in rules if rule.policy.is_operator])
         self.has_outdated = any(rule.is_outdated for rule in rules)
         self.has_conflicts = self.has_outdated or any(rule.conflicts for rule in rules)
         self.cached_conflicts: dict[tuple[int, bool], tuple[Conflict, ...]] = {}
@@ -157,11 +180,11 @@ class PolicyResolver:
     def for_queue(self, queue: Queue) -> EffectivePolicies:
         """Return the policies that are in force for `queue`."""
         rules = self._vhost_policies(queue.vhost)
-        if not rules.user_policies and not rules.operator_policies:
+        if not rules.user_policies.all and not rules.operator_policies.all:
             return NO_POLICIES
         return EffectivePolicies(
-            self._first_match_for_queue(rules.user_policies, queue),
-            self._first_match_for_queue(rules.operator_policies, queue),
+            self._first_match_for_queue(rules.user_policies.candidates(queue.name), queue),
+            self._first_match_for_queue(rules.operator_policies.candidates(queue.name), queue),
         )
 
     def queue_definition(self, queue: Queue) -> Mapping[str, object]:
@@ -221,7 +244,8 @@ class PolicyResolver:
         known = self._vhost_policies(queue.vhost)
         kind = _queue_type(queue)
         is_system = queue.uid in self.system_queues.kinds
-        for rules in (known.user_policies, known.operator_policies):
+        for indexed in (known.user_policies, known.operator_policies):
+            rules = indexed.candidates(queue.name)
             checked = 0
             for index, rule in enumerate(rules):
                 if (
@@ -237,9 +261,8 @@ class PolicyResolver:
 
     def for_exchange(self, exchange: Exchange) -> Policy | None:
         """Return the policy that is in force for `exchange`."""
-        return _first_match_for_exchange(
-            self._vhost_policies(exchange.vhost).user_policies, exchange
-        )
+        rules = self._vhost_policies(exchange.vhost).user_policies
+        return _first_match_for_exchange(rules.candidates(exchange.name), exchange)
 
     def exchange_definition(self, exchange: Exchange) -> Mapping[str, object]:
         """Return the definition of the policy that applies to `exchange`."""
@@ -254,11 +277,12 @@ class PolicyResolver:
         candidate = _CompiledPolicy(policy)
         rules = self._vhost_policies(policy.vhost)
         known = rules.operator_policies if policy.is_operator else rules.user_policies
-        others = [rule for rule in known if rule.policy.name != policy.name]
+        others = [rule for rule in known.all if rule.policy.name != policy.name]
         wanted = _VhostPolicies([*others, candidate])
-        ordered = wanted.operator_policies if policy.is_operator else wanted.user_policies
+        indexed = wanted.operator_policies if policy.is_operator else wanted.user_policies
 
         def find(entity: Queue | Exchange) -> Policy | None:
+            ordered = indexed.candidates(entity.name)
             if isinstance(entity, Exchange):
                 is_matched = _first_match_for_exchange([candidate], entity) is not None
                 return _first_match_for_exchange(ordered, entity) if is_matched else None
