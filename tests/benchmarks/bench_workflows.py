@@ -49,8 +49,17 @@ from tests.benchmarks.comparison import (
 )
 from tests.support import nodes
 
-LOADS = ((1, 1000, 1), (20, 100, 1), (100, 10, 1), (200, 1, 1), (50, 1, 4), (1, 1, 200))
-"""Runs that are started together, the steps of each, and how often that is repeated."""
+LOADS = (
+    (1, 1000, 1),
+    (20, 100, 1),
+    (100, 10, 1),
+    (200, 1, 1),
+    (50, 1, 4),
+    (50, 1, 4, 10),
+    (1, 1, 200),
+)
+"""Runs that are started together, the steps of each, how often that is repeated, and how many
+threads start them, if more than one."""
 DAY = 86_400
 PATHS = (
     "/metrics",
@@ -88,6 +97,17 @@ async def sleeper(flow, number):
     return await flow.wait_for("approved", timeout=90 * DAY)
 
 
+STARTER = """
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+
+pool_of = cache(ThreadPoolExecutor)
+
+def start_all(start, runs, threads):
+    if threads == 1:
+        return [start() for _ in range(runs)]
+    return list(pool_of(threads).map(lambda _: start(), range(runs)))
+"""
 DBOS_APP = """
 import sys
 from dbos import DBOS
@@ -108,8 +128,8 @@ DBOS.launch()
 """
 DBOS_CALLER = """
 for line in sys.stdin:
-    runs, steps = map(int, line.split())
-    handles = [DBOS.start_workflow(count, steps) for _ in range(runs)]
+    runs, steps, threads = map(int, line.split())
+    handles = start_all(lambda: DBOS.start_workflow(count, steps), runs, threads)
     assert [steps] * runs == [handle.get_result() for handle in handles]
     print("done", flush=True)
 DBOS.destroy()
@@ -127,8 +147,8 @@ from dbos import DBOSClient
 client = DBOSClient(system_database_url=sys.argv[1])
 options = {"queue_name": "bench", "workflow_name": "count"}
 for line in sys.stdin:
-    runs, steps = map(int, line.split())
-    handles = [client.enqueue(options, steps) for _ in range(runs)]
+    runs, steps, threads = map(int, line.split())
+    handles = start_all(lambda: client.enqueue(options, steps), runs, threads)
     assert [steps] * runs == [handle.get_result(polling_interval_sec=0.005) for handle in handles]
     print("done", flush=True)
 """
@@ -138,8 +158,8 @@ import sys
 from tests.benchmarks.bench_workflows import count
 
 for line in sys.stdin:
-    runs, steps = map(int, line.split())
-    started = [count.delay(steps) for _ in range(runs)]
+    runs, steps, threads = map(int, line.split())
+    started = start_all(lambda: count.delay(steps), runs, threads)
     assert [steps] * runs == [run.result(600) for run in started]
     print("done", flush=True)
 """
@@ -168,18 +188,18 @@ class Engine(NamedTuple):
         if self.polling_pid:
             os.kill(self.polling_pid, number)
 
-    def run(self, runs: int, steps: int) -> None:
-        print(runs, steps, file=self.caller.stdin, flush=True)
+    def run(self, runs: int, steps: int, threads: int = 1) -> None:
+        print(runs, steps, threads, file=self.caller.stdin, flush=True)
         assert self.caller.stdout.readline() == "done\n"
 
-    def measure(self, runs: int, steps: int, repeats: int) -> tuple[float, float]:
+    def measure(self, runs: int, steps: int, repeats: int, threads: int = 1) -> tuple[float, float]:
         """Return the steps per second, and the CPU ms for each."""
         pids = [self.caller.pid, *self.pids]
         self.signal_polling_worker(signal.SIGCONT)
         before_s = sum(map(cpu_s, pids))
         began = time.perf_counter()
         for _ in range(repeats):
-            self.run(runs, steps)
+            self.run(runs, steps, threads)
         took_s = time.perf_counter() - began
         time.sleep(0.3)  # for the work that follows a result
         used_s = sum(map(cpu_s, pids)) - before_s
@@ -244,7 +264,7 @@ def start_dbos(
 
     def start(name: str, source: str) -> subprocess.Popen:
         program = folder / f"{name}.py"  # DBOS reads the source of its workflows
-        program.write_text(source)
+        program.write_text(STARTER + source)
         command = [sys.executable, program, url]
         return stack.enter_context(process(command, env=environment, **PIPES))
 
@@ -267,7 +287,9 @@ def start_leveret(stack: ExitStack, folder: Path, tree: Path = ROOT) -> Engine:
     python = python_of(tree)
     options = {"cwd": tree, "env": {**os.environ, "BROKER": node.url}}
     worker = stack.enter_context(process([python, *WORKER], stdout=subprocess.DEVNULL, **options))
-    caller = stack.enter_context(process([python, "-c", LEVERET_PROGRAM], **PIPES, **options))
+    caller = stack.enter_context(
+        process([python, "-c", STARTER + LEVERET_PROGRAM], **PIPES, **options)
+    )
     engine = Engine(caller, [worker.pid, node.pid])
     engine.run(20, 10)
     return engine
@@ -283,19 +305,19 @@ def compare(folder: Path, options: argparse.Namespace) -> None:
             )
             print(*dbos.versions, sep=", ")
         loads = [one for one in LOADS if one[1] <= options.steps]
-        found = {(runs, steps): {name: [] for name in contenders} for runs, steps, _ in loads}
-        for number, (runs, steps, repeats) in product(range(options.rounds), loads):
+        found = {load: {name: [] for name in contenders} for load in loads}
+        for number, load in product(range(options.rounds), loads):
             for name in in_turn(contenders, number):
-                found[runs, steps][name].append(contenders[name].measure(runs, steps, repeats))
+                found[load][name].append(contenders[name].measure(*load))
         print(table_of(found))
 
 
-def table_of(found: dict[tuple[int, int], dict[str, list[tuple[float, float]]]]) -> str:
+def table_of(found: dict[tuple[int, ...], dict[str, list[tuple[float, float]]]]) -> str:
     """Return the table in Markdown, given the rate and CPU time by load, engine and round."""
     titles = product(next(iter(found.values())), ("steps per second", "CPU per step (ms)"))
     lines = [table_head("Runs at a time", "Steps per run", *map(": ".join, titles), "Rate ÷ DBOS")]
-    for (runs, steps), engines in found.items():
-        cells = [runs, f"{steps:,}"]
+    for (runs, steps, _, *threads), engines in found.items():
+        cells = [f"{runs}, from {threads[0]} threads" if threads else runs, f"{steps:,}"]
         rates = {}
         for name, rounds in engines.items():
             rates[name], cpu_ms = zip(*rounds, strict=True)

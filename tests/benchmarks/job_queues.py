@@ -96,7 +96,7 @@ class JobQueue:
         )
 
     def measure(self, what: str, count: int, sleep_s: float = 0) -> Sample:
-        """Run one round of "backlog", "round_trip", "send" or "send_group"."""
+        """Run one round of "backlog", "round_trip", "send", "send_group" or "pipeline"."""
         try:
             if what == "backlog":
                 return self._measure_backlog(count, sleep_s)

@@ -2,6 +2,7 @@
 
 Each app has `send`, which calls a task and wants no result, `round_trip`, which also waits for the
 result, and `purge`. They may be async. An app that can send many calls at once has `send_group`.
+For "pipeline", the loop of `send` runs inside the app's `pipeline` block, if it has one.
 """
 
 import asyncio
@@ -10,10 +11,12 @@ import inspect
 import json
 import sys
 import time
+from contextlib import nullcontext
 
 GROUP_SIZE = 1_000
 
 app = importlib.import_module(sys.argv[1])
+open_pipeline = getattr(app, "pipeline", None) or nullcontext
 runner = asyncio.Runner(loop_factory=getattr(app, "new_event_loop", None))
 
 
@@ -38,7 +41,22 @@ async def repeat_async(function, count):
     return times
 
 
+def send_in_pipeline(count):
+    if inspect.iscoroutinefunction(app.send):
+        return runner.run(send_in_pipeline_async(count))
+    with open_pipeline():
+        return repeat(app.send, count)
+
+
+async def send_in_pipeline_async(count):
+    async with open_pipeline():
+        return await repeat_async(app.send, count)
+
+
 def run(name, count):
+    if name == "pipeline":
+        send_in_pipeline(count)
+        return []  # a call returns before its confirm, so its time is no latency
     if name == "backlog":
         name = "send_group" if hasattr(app, "send_group") else "send"
     if name == "send_group":

@@ -28,4 +28,5 @@ def round_trip():
 
 
 send = work.delay
+pipeline = getattr(app, "pipeline", None)  # a baseline may lack it
 purge = app.control.purge

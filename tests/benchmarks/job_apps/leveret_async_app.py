@@ -32,4 +32,5 @@ async def round_trip():
     assert 42 == await result
 
 
+pipeline = getattr(app, "pipeline", None)  # a baseline may lack it
 purge = app.control.purge

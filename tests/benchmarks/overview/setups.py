@@ -160,7 +160,7 @@ class Setup:
             engine = bench_workflows.start_leveret(self._stack, folder, contender.baseline or ROOT)
         self.versions.update(engine.versions)
 
-        def measure(source: tuple[int, int, int]) -> Sample:
+        def measure(source: tuple[int, ...]) -> Sample:
             rate, cpu_ms = engine.measure(*source)
             return Sample(rate, (cpu_ms * 1e3,))
 
