@@ -17,7 +17,7 @@ from leveret.amqp.failover import split_stream_start
 from leveret.amqp.frames import FRAME_OVERHEAD
 from leveret.cli.chaos.observations import TEMPORARY, Activity
 from leveret.task_protocol import events
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.names import FRAMEWORK_NAMES, REPLY_EXCHANGE, REQUEST_EXCHANGE
 
 T = TypeVar("T")

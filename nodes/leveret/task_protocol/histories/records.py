@@ -13,7 +13,6 @@ from typing import ClassVar, Final
 import msgspec
 
 from . import names, run_states
-from .names import is_history_queue as is_history_queue  # noqa: PLC0414
 
 RECORD_FORMAT: Final = 4
 """The `format` of the start records and the workers' records that this version writes."""
