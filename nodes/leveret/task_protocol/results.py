@@ -12,7 +12,7 @@ from leveret.amqp import Properties
 
 from . import clock, states
 from .ids import TAG_LENGTH
-from .lifetimes import KEEP_HEADER
+from .lifetimes import KEEP_HEADER, group_lifetime_s, keep_header
 
 FINISHED_ATTEMPT_HEADER: Final = "x-ended-try"
 """The result header that holds the number of the task's finished attempt. That attempt must not run
@@ -98,6 +98,12 @@ class TaskMeta:
             "children": self.children,
             **self.extended,
         }
+
+
+def state_keep_header(state: str, value: object, expires_s: float | None) -> dict[str, int]:
+    """Return the `keep_header` for a state that a program stores, which may be a saved group."""
+    is_group = state == SAVED and isinstance(value, tuple)
+    return keep_header(group_lifetime_s(expires_s) if is_group else expires_s)
 
 
 def state_properties(

@@ -286,7 +286,7 @@ def test_results_and_groups_name_their_times(backend):
 def test_a_stored_result_with_a_time_of_expiry_is_hidden_after_it(backend, monkeypatch):
     for id_, left_s in ("long", 600), ("short", -1):
         header = {"told-expires": clock.now().timestamp() + left_s}
-        monkeypatch.setattr(celery_backend, "keep_header", lambda _, header=header: header)
+        monkeypatch.setattr(celery_backend, "state_keep_header", lambda *_, header=header: header)
         backend.mark_as_done(id_, 1)
 
     assert ["SUCCESS", "PENDING"] == [backend.get_state(id_) for id_ in ("long", "short")]

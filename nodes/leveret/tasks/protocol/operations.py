@@ -7,7 +7,7 @@ channel, the operation never suspends, so `run_blocking` runs it without an even
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
 from typing import Final, TypeAlias, TypeVar
 
@@ -113,6 +113,23 @@ class OperationChannel:
             )
         else:
             self._channel.publish(body, queue, properties=properties, mandatory=mandatory)
+
+    async def publish_all(self, messages: Sequence[tuple[bytes, Properties]], queue: str) -> None:
+        """Publish bodies with their properties, and wait only once for all confirms."""
+        channel = self._channel
+        if isinstance(channel, Channel):
+            outgoing = [("", queue, properties, body, False) for body, properties in messages]
+            for error in filter(None, await channel.publish_all(outgoing, owner=self._owner)):
+                raise error
+        else:
+            confirms = [
+                channel.publish_soon(body, queue, properties=properties, mandatory=False)
+                for body, properties in messages[:-1]
+            ]
+            for body, properties in messages[-1:]:  # only this wait has a timeout
+                channel.publish(body, queue, properties=properties, mandatory=False)
+            for confirm in confirms:
+                confirm.result()
 
     async def get(self, queue: str) -> AnyMessage | None:
         if isinstance(self._channel, Channel):

@@ -51,11 +51,23 @@ class ResultBase:
         """Yield the ID of this result, or those of its members and their parents."""
         raise NotImplementedError
 
-    def _ids_with_parents(self) -> Iterator[str]:
-        result: ResultBase | None = self
+    def _stored_ids(self) -> Iterator[str]:
+        """Yield the ID of this task, or those of the members, if the broker may have a state."""
+        raise NotImplementedError
+
+    def _with_parents(self) -> Iterator[AnyResult]:
+        result = cast("AnyResult | None", self)
         while result is not None:
-            yield from result._own_ids()
+            yield result
             result = result.parent
+
+    def _ids_with_parents(self) -> Iterator[str]:
+        for result in self._with_parents():
+            yield from result._own_ids()
+
+    def as_list(self) -> list[str]:
+        """Return the IDs of this result and of the earlier steps in its chain."""
+        return [result.id for result in self._with_parents()]
 
     def _one_refresh(self) -> AbstractContextManager[None]:
         """Return a block in which the known failures of this result share one short wait."""

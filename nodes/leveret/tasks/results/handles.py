@@ -10,8 +10,9 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 from uuid import UUID
 
@@ -26,6 +27,7 @@ from leveret.tasks.exceptions import (
 )
 from leveret.tasks.protocol.deadlines import BrokerTimeout, Deadline
 from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.results.joint_requests import BATCH_MAX, growing_batches
 from leveret.tasks.support.async_bridge import await_future
 from leveret.tasks.support.current import current_app
 from leveret.tasks.support.unused_keywords import check_unused
@@ -51,6 +53,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+A = TypeVar("A")
 DEFAULT_INTERVAL_S: Final = 0.5
 """The default number of seconds between calls of the `on_interval` callback of `get`."""
 OWN_WATCH_S: Final = 0.2
@@ -339,7 +342,7 @@ class AsyncResult(ResultBase, Generic[T]):
     def _value_or_raise(self, meta: TaskMeta, *, propagate: bool) -> T:
         if propagate and self.parent is not None:
             with self._one_refresh():
-                self.parent.maybe_throw()
+                _first_failed(self.parent).maybe_throw()
         value = self._decode(meta)
         if propagate and meta.status in states.PROPAGATE_STATES:
             assert isinstance(value, BaseException)
@@ -366,15 +369,22 @@ class AsyncResult(ResultBase, Generic[T]):
 
     def forget(self) -> None:
         """Delete this result and its parents, from the broker and from the process's memory."""
-        self.app._results.forget(self.id)
-        if self.parent is not None:
-            self.parent.forget()
+        with self.app._results.joint_deletion():
+            for result in self._with_parents():
+                if isinstance(result, ResultSet | EagerResult):
+                    result.forget()
+                    break
+                result.app._results.forget(result.id)
 
     def _ids_to_revoke(self) -> Iterator[str | list[str]]:
         yield self.id
 
     def _own_ids(self) -> Iterator[str]:
         yield self.id
+
+    def _stored_ids(self) -> Iterator[str]:
+        if not self.ignored:
+            yield self.id
 
     def revoke_by_stamped_headers(
         self,
@@ -419,10 +429,6 @@ class AsyncResult(ResultBase, Generic[T]):
     def as_tuple(self) -> tuple[Any, None]:
         """Return the result and its parent as plain values that can be serialized."""
         return ((self.id, self.parent.as_tuple() if self.parent is not None else None), None)
-
-    def as_list(self) -> list[str]:
-        """Return the IDs of this task and of the earlier tasks in its chain."""
-        return [self.id, *(self.parent.as_list() if self.parent is not None else ())]
 
     def iterdeps(
         self, *_: object, **unused: object
@@ -487,17 +493,29 @@ class ResultSet(ResultBase, Generic[T]):
 
     def update(self, results: Iterable[AnyResult]) -> None:
         """Add the results that the set doesn't have yet."""
+        known_ids = {getattr(result, "id", None) for result in self.results}
         for result in results:
-            self.add(result)
+            if (id_ := getattr(result, "id", None)) in known_ids:
+                self.add(result)
+            else:
+                known_ids.add(id_)
+                self.results.append(result)
 
     def clear(self) -> None:
         """Remove all results."""
         self.results.clear()
 
+    def _ask_each(self, ask: Callable[[AnyResult], A], first_size: int = 1) -> Iterator[A]:
+        """Yield each member's answer. The members are polled in batches."""
+        for members in growing_batches(self.results, first_size):
+            with self.app._results.joint_poll(self._stored_ids_of(members)):
+                answers = list(map(ask, members))
+            yield from answers
+
     def ready(self) -> bool:
         """Return whether all tasks have finished."""
         with self._one_refresh():
-            return all(result.ready() for result in self.results)
+            return all(self._ask_each(lambda result: result.ready()))
 
     def waiting(self) -> bool:
         """Return whether any task hasn't finished."""
@@ -506,24 +524,24 @@ class ResultSet(ResultBase, Generic[T]):
     def successful(self) -> bool:
         """Return whether all tasks have succeeded."""
         with self._one_refresh():
-            return all(result.successful() for result in self.results)
+            return all(self._ask_each(lambda result: result.successful()))
 
     def failed(self) -> bool:
         """Return whether any task has failed."""
         with self._one_refresh():
-            return any(result.failed() for result in self.results)
+            return any(self._ask_each(lambda result: result.failed()))
 
     def _failed_join_report(self) -> Iterator[AnyResult]:
         """Yield the results of the failed tasks.
 
         This method is private in Celery too, but result backends call it.
         """
-        return (result for result in self.results if result.failed())
+        return compress(self.results, self._ask_each(lambda result: result.failed()))
 
     def completed_count(self) -> int:
         """Return how many tasks have succeeded."""
         with self._one_refresh():
-            return sum(result.successful() for result in self.results)
+            return sum(self._ask_each(lambda result: result.successful(), BATCH_MAX))
 
     def get(
         self,
@@ -548,19 +566,24 @@ class ResultSet(ResultBase, Generic[T]):
         check_join_allowed(is_forbidden=disable_sync_subtasks)
         deadline = Deadline(timeout)
         values = []
+        checked_s = -math.inf
 
         def raise_if_any_failed() -> None:
+            nonlocal checked_s
             if on_interval is not None:
                 on_interval()
-            if not propagate:
+            # This is also called after each member's end.
+            if not propagate or time.monotonic() < checked_s + (interval or DEFAULT_INTERVAL_S):
                 return
+            checked_s = time.monotonic()
             # Fail fast, without waiting for slow tasks.
             for later in self.results:
                 if self.app._results.cache.status(later.id) in states.PROPAGATE_STATES:
                     later.maybe_throw()
 
         with self._one_refresh():
-            for result in self.results:
+            # `on_message` gets each state of a task only if the task's own wait reads them.
+            for result in self.results if on_message else self._with_ends_loaded(lambda: deadline):
                 values.append(  # noqa: PERF401 - too long for a comprehension
                     result.get(
                         deadline.remaining_s,
@@ -576,16 +599,26 @@ class ResultSet(ResultBase, Generic[T]):
 
     join = join_native = get
 
+    def _with_ends_loaded(self, get_deadline: Callable[[], Deadline]) -> Iterator[AnyResult]:
+        """Yield the members. Those that have ended are read in batches."""
+        for members in growing_batches(self.results):
+            self.app._results.load_ends(self._awaited_ids_of(members), get_deadline())
+            yield from members
+
     def __await__(self) -> Generator[Any, None, list[T]]:
         return self._wait().__await__()
 
     async def _wait(self) -> list[T]:
+        values = []
         with self._one_refresh():
-            return cast("list[T]", [await result for result in self.results])
+            for members in growing_batches(self.results):
+                await self.app._results.load_ends_async(self._awaited_ids_of(members))
+                values += [await result for result in members]
+        return cast("list[T]", values)
 
     def iterate(self, timeout: float | None = None, *, propagate: bool = True) -> Iterator[T]:
         """Yield the values in the order of the calls. Each gets the whole `timeout`."""
-        for result in self.results:
+        for result in self._with_ends_loaded(lambda: Deadline(timeout)):
             yield cast("T", result.get(timeout, propagate=propagate))
 
     def iter_native(
@@ -593,7 +626,7 @@ class ResultSet(ResultBase, Generic[T]):
     ) -> Iterator[tuple[str, Any]]:
         """Yield (ID, stored state) for each task. For a nested group, yield its results."""
         check_unused("ResultSet.iter_native", unused, "interval", "no_ack")
-        for result in self.results:
+        for result in self._with_ends_loaded(lambda: Deadline(timeout)):
             result.get(timeout, propagate=False)
             if isinstance(result, GroupResult):
                 yield result.id, result.results
@@ -609,21 +642,26 @@ class ResultSet(ResultBase, Generic[T]):
         with self._one_refresh():
             if propagate and self.parent is not None:
                 self.parent.maybe_throw()  # the cause, if the members didn't run
-            for result in self.results:
-                result.maybe_throw(propagate=propagate, callback=callback)
+            for members in growing_batches(self.results, BATCH_MAX):
+                with self.app._results.joint_poll(self._stored_ids_of(members)):
+                    for result in members:
+                        result.maybe_throw(propagate=propagate, callback=callback)
 
     maybe_reraise = maybe_throw
 
     def forget(self) -> None:
         """Delete all these results, from the broker and from the process's memory."""
-        for result in self.results:
-            result.forget()
+        with self.app._results.joint_deletion():
+            for result in self.results:
+                result.forget()
 
     def _ids_to_revoke(self) -> Iterator[str | list[str]]:
-        # Finding the descendants may take a request for each member, while the others would start.
+        # Finding the descendants takes further requests, while the others would start.
         members = dict.fromkeys(self._member_ids())
         yield list(members)
-        ids = (node.id for result in self.results for _, node in result.iterdeps())
+        with self._one_refresh():
+            trees = list(self._ask_each(lambda result: list(result.iterdeps()), BATCH_MAX))
+        ids = (node.id for tree in trees for _, node in tree)
         if descendants := [id_ for id_ in ids if id_ not in members]:
             yield descendants
 
@@ -636,6 +674,19 @@ class ResultSet(ResultBase, Generic[T]):
     def _own_ids(self) -> Iterator[str]:
         for result in self.results:
             yield from result._ids_with_parents()
+
+    def _stored_ids(self) -> Iterator[str]:
+        return self._stored_ids_of(self.results)
+
+    def _stored_ids_of(self, results: Iterable[object]) -> Iterator[str]:
+        for result in results:
+            if isinstance(result, ResultBase) and result.app is self.app:
+                yield from result._stored_ids()
+
+    def _awaited_ids_of(self, members: Sequence[AnyResult]) -> Iterator[str]:
+        """Yield the IDs that `get` reads: each member's, and that of its previous step."""
+        yield from self._stored_ids_of(members)
+        yield from self._stored_ids_of(getattr(member, "parent", None) for member in members)
 
 
 class GroupResult(ResultSet[T]):
@@ -710,10 +761,6 @@ class GroupResult(ResultSet[T]):
         """Return the result, its parent and its members as plain values."""
         parent = self.parent.as_tuple() if self.parent is not None else None
         return (self.id, parent), [result.as_tuple() for result in self.results]
-
-    def as_list(self) -> list[str]:
-        """Return the IDs of this result and its parents."""
-        return [self.id, *(self.parent.as_list() if self.parent is not None else ())]
 
 
 class EagerResult(AsyncResult[T]):
@@ -792,6 +839,9 @@ class EagerResult(AsyncResult[T]):
         """Return True, even if the task has raised `Ignore`."""
         return True
 
+    def _stored_ids(self) -> Iterator[str]:
+        return iter(())
+
     def forget(self) -> None:
         """Do nothing, because nothing is stored."""
 
@@ -804,6 +854,17 @@ class EagerResult(AsyncResult[T]):
 
 
 AnyResult = AsyncResult[Any] | GroupResult[Any]
+
+
+def _first_failed(result: AnyResult) -> AnyResult:
+    """Return the step whose failure has been passed on to `result`, or else `result`."""
+    while result.parent is not None and _has_failed(result) and _has_failed(result.parent):
+        result = result.parent
+    return result
+
+
+def _has_failed(result: AnyResult) -> bool:
+    return isinstance(result, AsyncResult) and result.state in states.PROPAGATE_STATES
 
 
 def _resolve_app(result: object, app: Endpoint | None) -> App:

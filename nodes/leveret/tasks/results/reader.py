@@ -13,8 +13,9 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -24,10 +25,9 @@ from leveret.client.blocking.waits import run_within
 from leveret.client.core.message import BaseMessage
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.ids import id_text, is_celery_address, is_generated_id, is_own_id
-from leveret.task_protocol.lifetimes import group_lifetime_s, keep_header
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report
-from leveret.task_protocol.results import SAVED, TIMESTAMP_HEADER, TaskMeta
+from leveret.task_protocol.results import SAVED, TIMESTAMP_HEADER, TaskMeta, state_keep_header
 from leveret.tasks import states
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.config.urls import (
@@ -36,10 +36,16 @@ from leveret.tasks.config.urls import (
     is_shared_with_celery,
     results_enabled,
 )
-from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.deadlines import Deadline
+from leveret.tasks.results.joint_requests import (
+    defer_deletion,
+    joint_deletion,
+    joint_poll,
+    polled,
+)
 from leveret.tasks.support.async_bridge import await_future, run_in_thread
 
 from .cache import SMALL_RESULT_BYTES_MAX, ResultCache, state_message, unreadable_end
@@ -47,7 +53,14 @@ from .direct_reply import result_store_wait_s
 from .end_refresh import EndRefresher
 from .queue import DELETE_HEADER, choose_result_queue
 from .state_listeners import RECENT_STATES, AwaitedTask, FollowedTask
-from .store import StoredMessages, delete_result, read_after, read_stored, start_index
+from .store import (
+    StoredMessages,
+    await_late_results,
+    delete_results,
+    read_after,
+    read_stored,
+    start_index,
+)
 from .watcher import L, ResultWatcher
 
 if TYPE_CHECKING:
@@ -227,6 +240,8 @@ class Results:
             self.refresh_end(task_id)
         elif self._may_be_stored(task_id) and self.reply_to() == RESULT_STREAM:
             _pin = self.cache.pin(task_id)  # otherwise a large result isn't cached
+            if is_poll and (stored := polled(self, task_id)) is not None:
+                return self._take_stored(task_id, stored)
             stored = (
                 self._transports.blocking.poll([task_id]) if is_poll else self._read_all(task_id)
             )
@@ -240,6 +255,51 @@ class Results:
             meta.history = self._decode_states(task_id, self._read_all(task_id)).history
             meta.is_history_partial = False
         return meta
+
+    def joint_poll(self, task_ids: Iterable[str]) -> AbstractContextManager[None]:
+        """Return a block in which the polls of these tasks share one request. It must not wait."""
+        ids = self._unknown(task_ids)
+        if not ids or self.reply_to() != RESULT_STREAM:
+            return nullcontext()
+        return joint_poll(self, ids, self._poll_with_late)
+
+    def _poll_with_late(self, task_ids: list[str]) -> StoredMessages:
+        transport = self._transports.blocking
+        stored = transport.poll(task_ids)
+        late = [id_ for id_ in task_ids if result_store_wait_s(id_) and not stored.has_end(id_)]
+        if late:
+            delay_s = max(map(result_store_wait_s, late))
+            transport.run_on_idle_channel(partial(await_late_results, delay_s=delay_s))
+            stored.by_key |= transport.poll(late).by_key
+        return stored
+
+    def load_ends(self, task_ids: Iterable[str], deadline: Deadline) -> None:
+        """Cache the results of the tasks that have ended, so that these need no watches."""
+        ids = self._unknown(task_ids)
+        if ids and not self.tables and self.reply_to_within(deadline) == RESULT_STREAM:
+            read = partial(read_stored, keys=ids)
+            self._take_ends(
+                deadline.run(partial(self._transports.blocking.run_on_idle_channel, read))
+            )
+
+    async def load_ends_async(self, task_ids: Iterable[str]) -> None:
+        """Like `load_ends`, for trio and asyncio."""
+        if not (ids := self._unknown(task_ids)) or self.tables:
+            return
+        with suppress(OperationalError):  # a watch outlasts an outage
+            await self.prepare_reply_to()
+            if self.reply_to() == RESULT_STREAM:
+                read = partial(read_stored, keys=ids)
+                self._take_ends(await self._transports.for_loop().run_check_async(read))
+
+    def _unknown(self, task_ids: Iterable[str]) -> list[str]:
+        """Return the tasks whose states only the broker knows, unless that is a single one."""
+        ids = list(filter(self._may_be_stored, dict.fromkeys(task_ids)))
+        return ids if len(ids) > 1 else []
+
+    def _take_ends(self, stored: StoredMessages) -> None:
+        for task_id in filter(stored.has_end, stored.by_key):
+            self._take_stored(task_id, stored)
 
     async def poll_async(self, task_id: str) -> TaskMeta:
         """Read a task's current state from the result stream, in trio or asyncio code."""
@@ -456,10 +516,7 @@ class Results:
         meta = TaskMeta(id_, state, value, traceback)
         # A poll skips to the newest state, which would hide a final one.
         may_hide = reply_to == RESULT_STREAM and state not in {*states.READY_STATES, SAVED}
-        is_group = state == SAVED and isinstance(value, tuple)
-        keep = keep_header(
-            group_lifetime_s(conf.result_expires) if is_group else conf.result_expires
-        )
+        keep = state_keep_header(state, value, conf.result_expires)
         outgoing = state_message(meta, reply_to, id_, conf.result_serializer, run_headers=keep)
 
         def store() -> None:
@@ -485,11 +542,21 @@ class Results:
         Raises:
             OperationalError: the broker is unreachable.
         """
-        task_id = id_text(task_id)
+        if not defer_deletion(self, task_id := id_text(task_id)):
+            self._forget_all([task_id])
+
+    def joint_deletion(self) -> AbstractContextManager[None]:
+        """Return a block whose calls of `forget` take effect together, at its end."""
+        return joint_deletion(self, self._forget_all)
+
+    def _forget_all(self, task_ids: list[str]) -> None:
         if self.reply_to() == RESULT_STREAM:
-            may_be_late = self.cache.has_final_state(task_id) and result_store_wait_s(task_id) > 0
-            delete = partial(delete_result, task_id=task_id, may_be_late=may_be_late)
+            ended = filter(self.cache.has_final_state, task_ids)
+            late_ids = [id_ for id_ in ended if result_store_wait_s(id_)]
+            delete = partial(delete_results, task_ids=task_ids, late_ids=late_ids)
             self._transports.for_loop().run_deletion(delete)
-        self.cache.forget(task_id)
-        if tables := self.tables:
-            tables.forget(task_id)
+        tables = self.tables
+        for task_id in task_ids:
+            self.cache.forget(task_id)
+            if tables:
+                tables.forget(task_id)

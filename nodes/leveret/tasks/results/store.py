@@ -63,6 +63,16 @@ class StoredMessages:
         """Drop a key's messages."""
         self.by_key.pop(key, None)
 
+    def only(self, key: str) -> StoredMessages:
+        """Return one key's part of a poll."""
+        messages = self.by_key.get(key, [])
+        by_key = {key: messages} if messages else {}
+        return StoredMessages(by_key, is_partial=len(messages) > POLLED_STATES_MAX)
+
+    def has_end(self, key: str) -> bool:
+        """Return whether a task's state is final."""
+        return any(map(_is_final, self.states_of(key)[-1:]))
+
     def states_of(self, key: str) -> list[BaseMessage]:
         """Return the messages of a task that count. The last one is its state."""
         return counted(self.by_key.get(key, ()))
@@ -226,38 +236,49 @@ async def await_earlier_results(channel: OperationChannel) -> None:
     await channel.publish(b"", RESULT_STREAM, properties=marker)
 
 
-async def read_after(channel: OperationChannel, delay_s: float, key: str) -> StoredMessages:
-    """Read a key's messages, including those that reach the broker within `delay_s`."""
+async def await_late_results(channel: OperationChannel, delay_s: float) -> None:
+    """Wait until the results that reach the broker within `delay_s` can be read."""
     await channel.sleep(delay_s)
     await await_earlier_results(channel)
+
+
+async def read_after(channel: OperationChannel, delay_s: float, key: str) -> StoredMessages:
+    """Read a key's messages, including those that reach the broker within `delay_s`."""
+    await await_late_results(channel, delay_s)
     return await read_stored(channel, [key])
 
 
-async def delete_key(channel: OperationChannel, key: str, stream: str = RESULT_STREAM) -> None:
-    """Delete a key's messages. The process that called the task also drops its cached result."""
-    if is_valid_key(key):
-        headers = {**result_headers(key, None), DELETE_HEADER: True}
-        tombstone = Properties(correlation_id=key, delivery_mode=2, headers=headers)
-        await channel.publish(b"", stream, properties=tombstone)
+async def delete_keys(
+    channel: OperationChannel, keys: Iterable[str], stream: str = RESULT_STREAM
+) -> None:
+    """Delete the keys' messages. The process that called a task also drops its cached result."""
+    await channel.publish_all([(b"", _tombstone(key)) for key in keys if is_valid_key(key)], stream)
 
 
-async def delete_result(channel: OperationChannel, task_id: str, *, may_be_late: bool) -> None:
-    """Delete all stored states of a task.
+def _tombstone(key: str) -> Properties:
+    headers = {**result_headers(key, None), DELETE_HEADER: True}
+    return Properties(correlation_id=key, delivery_mode=2, headers=headers)
 
-    may_be_late: the worker may have sent the result directly, and not have stored it yet.
+
+async def delete_results(
+    channel: OperationChannel, task_ids: Sequence[str], late_ids: Sequence[str]
+) -> None:
+    """Delete all stored states of up to `KEYS_PER_CONSUMER_MAX` tasks.
+
+    late_ids: those whose results a worker may have sent directly, and not have stored yet.
     """
-    if may_be_late:
-        stored = await read_stored(channel, [task_id], cancels=False, newest=True)
-        is_stored = any(map(_is_final, stored.by_key.get(task_id, ())))
-        for deliveries in stored.consumers:
-            while not is_stored:
-                message = await channel.receive(deliveries, LATE_RESULT_TIMEOUT_S)
-                if message is None:
-                    break
-                await channel.ack(message)
-                is_stored = message.properties.correlation_id == task_id and _is_final(message)
-            await channel.cancel(deliveries)
-    await delete_key(channel, task_id)
+    stored = await read_stored(channel, late_ids, cancels=False, newest=True)
+    missing = {id_ for id_ in late_ids if not stored.has_end(id_)}
+    for deliveries in stored.consumers:
+        while missing:
+            message = await channel.receive(deliveries, LATE_RESULT_TIMEOUT_S)
+            if message is None:
+                break
+            await channel.ack(message)
+            if _is_final(message):
+                missing.discard(message.properties.correlation_id or "")
+        await channel.cancel(deliveries)
+    await delete_keys(channel, task_ids)
 
 
 def _is_final(message: BaseMessage) -> bool:

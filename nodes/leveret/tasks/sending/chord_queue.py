@@ -33,7 +33,7 @@ from leveret.client import (
 from leveret.client.any_client import completed
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, CHORD_STREAM
 from leveret.tasks.protocol.operations import AnyDeliveries, AnyMessage, Operation, OperationChannel
-from leveret.tasks.results.store import delete_key, read_stored
+from leveret.tasks.results.store import delete_keys, read_stored
 
 from .planner import MULTI_PART_HEADER
 
@@ -373,5 +373,5 @@ class ChordQueue:
         in_order = sorted(parts.values(), key=lambda part: part.position)
         await completed(on_complete(CompleteHeader(in_order, layout.get("nesting"))))
         await self._delete(channel, deliveries)
-        await delete_key(channel, self.group_id, CHORD_STREAM)
+        await delete_keys(channel, [self.group_id], CHORD_STREAM)
         return None

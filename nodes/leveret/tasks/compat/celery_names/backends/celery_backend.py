@@ -32,13 +32,13 @@ from leveret.client.blocking import Deliveries
 from leveret.client.core.message import BaseMessage
 from leveret.extensions.key_watches import WATCHED_KEYS_MAX
 from leveret.task_protocol.ids import id_text
-from leveret.task_protocol.lifetimes import group_lifetime_s, keep_header
 from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
 from leveret.task_protocol.result_reader import ResultReader
 from leveret.task_protocol.results import (
     REUSABLE_HEADER,
     SAVED,
     TIMESTAMP_HEADER,
+    state_keep_header,
     state_properties,
 )
 from leveret.tasks import exceptions
@@ -54,11 +54,17 @@ from leveret.tasks.protocol.stored_errors import (
     task_error_state,
 )
 from leveret.tasks.results.cache import describe_run
+from leveret.tasks.results.joint_requests import (
+    defer_deletion,
+    joint_deletion,
+    joint_poll,
+    polled,
+)
 from leveret.tasks.results.queue import stream_queue
 from leveret.tasks.results.reusable_watch import start_watch
 from leveret.tasks.results.store import (
     StoredMessages,
-    delete_key,
+    delete_keys,
     start_index,
 )
 from leveret.tasks.results.stored import complete_report
@@ -76,6 +82,8 @@ from leveret.tasks.sending.planner import chord_parts_queue
 from leveret.tasks.support.public_data import is_public, printable
 from leveret.tasks.transport.blocking_transport import BlockingTransport
 from leveret.tasks.transport.publish_planner import declare_once, declare_stream
+
+from .celery_groups import unfinished_ids, use_joint_requests
 
 log = logging.getLogger("leveret.tasks.backend")
 
@@ -142,6 +150,7 @@ class LeveretBackend(KeyValueStoreBackend):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._urls: tuple[str, ...] = ()
+        use_joint_requests(self.app)
 
     def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url})
@@ -257,8 +266,7 @@ class LeveretBackend(KeyValueStoreBackend):
             getattr(request, "hostname", None),
             time.monotonic() - started_at if has_run else None,
         )
-        is_group = state == SAVED and isinstance(result, tuple)
-        headers |= keep_header(group_lifetime_s(self.expires) if is_group else self.expires)
+        headers |= state_keep_header(state, result, self.expires)
         headers[REUSABLE_HEADER] = True
         properties = state_properties(task_id, state, content_type, encoding, headers)
 
@@ -289,13 +297,25 @@ class LeveretBackend(KeyValueStoreBackend):
         self._store_result(bytes_to_str(key), bytes_to_str(value), SAVED)
 
     def delete(self, key: bytes | str) -> None:
-        self._run(lambda channel: delete_key(channel, _key_of(key)))
+        if not defer_deletion(self._transport, _key_of(key)):
+            self._delete_all([_key_of(key)])
+
+    def joint_deletion(self) -> AbstractContextManager[None]:
+        """Return a block whose deletions take effect together, at its end."""
+        return joint_deletion(self._transport, self._delete_all)
+
+    def _delete_all(self, keys: list[str]) -> None:
+        self._run(partial(delete_keys, keys=keys))
 
     # Reading
 
     def _read(self, ids: Sequence[str]) -> StoredMessages:
         with _celery_errors():
             return self._transport.poll(ids, self._start_watch)
+
+    def joint_poll(self, ids: Sequence[str]) -> AbstractContextManager[None]:
+        """Return a block in which the reads of these tasks share one request."""
+        return joint_poll(self._transport, ids, self._read)
 
     def _watch(
         self, ids: Sequence[str], *, in_full: bool
@@ -334,7 +354,7 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def _stored_meta(self, key: object) -> dict[str, Any] | None:
         id_ = bytes_to_str(self.get_key_for_task(key))
-        return self._current_metas(self._read([id_])).get(id_)
+        return self._current_metas(polled(self._transport, id_) or self._read([id_])).get(id_)
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
         watched = _watched_metas.get() or {}
@@ -455,7 +475,7 @@ class LeveretBackend(KeyValueStoreBackend):
         """
         self._ensure_not_eager()
         own_id = str(result.id)
-        parent_ids = _unfinished_ids(result._parents()) if propagate else ()
+        parent_ids = unfinished_ids(result._parents()) if propagate else ()
         watched: dict[str, dict[str, Any] | None] = dict.fromkeys([*parent_ids, own_id])
         metas = self._arriving_metas(
             list(watched), Deadline(timeout), with_history=on_message is not None
@@ -591,14 +611,6 @@ class LeveretBackend(KeyValueStoreBackend):
 
 def _key_of(id_: object) -> str:
     return str(bytes_to_str(id_))
-
-
-def _unfinished_ids(results: Iterable[Any]) -> Iterator[str]:
-    for one in results:
-        if isinstance(one, ResultSet):
-            yield from _unfinished_ids(one.results)
-        elif not one._cache:
-            yield str(one.id)
 
 
 def _flatten(nesting: list[Any]) -> Iterator[str]:
