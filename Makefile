@@ -46,7 +46,7 @@ QUICK := tests/amqp/test_codec.py tests/actors tests/catalog tests/cli tests/sto
 	--ignore=tests/cli/test_chaos.py --ignore=tests/testing/test_plugin.py
 # The tests of the compiled modules, which run a second time with their sources interpreted.
 PROTOCOL := tests/amqp tests/protocols/stream/test_codec.py tests/fuzz/test_hostile_clients.py \
-	tests/fuzz/test_ordinary_clients.py
+	tests/fuzz/test_ordinary_clients.py tests/tracing/test_marks.py
 # The tests of the optional packages.
 EXTRAS := tests/node/auth_backends tests/testing/test_django_project.py tests/tracing/test_opentelemetry.py \
 	$(patsubst %,tests/tasks/compat/test_%.py,celery_amqp celery_backend real_kombu) \

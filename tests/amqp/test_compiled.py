@@ -9,6 +9,7 @@ from enum import IntEnum, StrEnum
 from functools import cache
 from importlib import import_module
 from itertools import accumulate
+from operator import methodcaller
 from pathlib import Path
 from types import MappingProxyType, ModuleType
 from weakref import proxy
@@ -335,6 +336,32 @@ def test_both_read_the_same_stream_entries(entries, damages, cut, count, size_ma
         lambda module: module.decode_entries(*arguments, has_filter_values=bool(value)),
         errors=(UnicodeDecodeError,),
     )
+
+
+@given(properties, _DAMAGES, st.binary(max_size=9), st.booleans())
+@example(Properties(headers={"task": "a", "id": "b", "argsrepr": "(1,)"}), [], b"", True)
+@example(Properties(headers={"told-task": "a", "a": 1}), [], b'status":"FAILURE"', False)
+@example(
+    Properties(headers={"task": "a", "long": "x" * 5_000, "a": fields.Short(1)}), [], b"", True
+)
+def test_both_edit_and_trace_a_stored_message_alike(sent, damages, body, as_view) -> None:
+    header = sent.encode(len(body))
+    if content_header.is_well_formed(changed := damaged(header, damages, 0)):
+        header = changed  # The table is never checked before a message is stored.
+    record = encode_record(b"\0\1k", header, body)
+    stored = memoryview(record) if as_view else record
+    name = next((name for name in sent.headers or () if name.isascii()), "a")
+
+    def edit(module):
+        editor = module.HeaderEditor(header)
+        editor["b"] = fields.Short(1)
+        return editor.get(name), editor.encode()
+
+    same("amqp.editing", edit)
+    same("amqp.editing", lambda module: module.split_off_header(header, name))
+    same("amqp.delivery", lambda module: module.with_header(stored, name, fields.Long(1)))
+    for function in ("full_fingerprint", "short_fingerprint", "sample_hash"):
+        same("broker.tracing.fingerprints", methodcaller(function, stored), errors=())
 
 
 def test_no_object_is_leaked() -> None:

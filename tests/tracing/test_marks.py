@@ -11,6 +11,8 @@ from leveret.amqp.delivery import encode_record, encode_route, with_header
 from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties
 from leveret.broker.tracing import fingerprints
+from leveret.broker.tracing.fingerprint_parser import parse_fingerprint
+from leveret.broker.tracing.long_headers import HEADER_BYTES_MAX
 from tests.support.calls import calls_of
 
 NAMES = st.sampled_from(["task", "id", "argsrepr", "kwargsrepr", "told-task", "at_ms", "other"])
@@ -44,16 +46,14 @@ def test_malformed_headers_give_a_short_mark_that_keeps_the_message_id(propertie
     record = stored(with_table_entry(properties.encode(0), b"".join(pieces)))
     mark = fingerprints.full_fingerprint(record)
 
-    assert len(mark) <= fingerprints.HEADER_BYTES_MAX + 200
-    assert fingerprints.parse_fingerprint(mark).message_id in {properties.message_id or "", ""}
+    assert len(mark) <= HEADER_BYTES_MAX + 200
+    assert parse_fingerprint(mark).message_id in {properties.message_id or "", ""}
     assert (
-        fingerprints.parse_fingerprint(fingerprints.short_fingerprint(record) or mark).header_text(
-            "argsrepr"
-        )
+        parse_fingerprint(fingerprints.short_fingerprint(record) or mark).header_text("argsrepr")
         == ""
     )
     if not pieces:
-        assert fingerprints.parse_fingerprint(mark).message_id == (properties.message_id or "")
+        assert parse_fingerprint(mark).message_id == (properties.message_id or "")
 
 
 @pytest.mark.parametrize("padding", [{"a": [None] * 20_000}, dict.fromkeys(map(str, range(9_000)))])
@@ -61,7 +61,7 @@ def test_a_mark_of_large_headers_is_cheap_and_names_the_task(padding) -> None:
     headers = {"first": "kept", **padding, "task": "add", "id": "7", "retries": 2}
     record = stored(Properties(content_type="text/plain", headers=headers).encode(0))
 
-    marked = fingerprints.parse_fingerprint(fingerprints.full_fingerprint(record))
+    marked = parse_fingerprint(fingerprints.full_fingerprint(record))
 
     assert ("7", "2", "kept") == (
         marked.task_id,

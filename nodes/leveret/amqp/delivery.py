@@ -1,21 +1,33 @@
-"""Stored messages, and the frames that deliver them. `records` has their layout."""
+"""Stored messages, and the frames that deliver them. `records` has their layout.
+
+This module is compiled.
+"""
+
+# ruff: noqa: ANN401 - as an `int`, a `Long` would lose its type
 
 from __future__ import annotations
 
 from functools import lru_cache
 from struct import Struct
-from typing import Final
+from typing import Any, Final
 
-from leveret.amqp import spec
 from leveret.amqp.content_header import with_table_entry
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.events import split_route
 from leveret.amqp.fields import Long, encode_shortstr, encode_table
 from leveret.amqp.frames import append_content, encode_content
+from leveret.amqp.message_events import split_route
 from leveret.amqp.messages import frame_delivery
 from leveret.amqp.records import encode_record as encode_record  # noqa: PLC0414 - for the broker
 from leveret.amqp.records import record_offsets as record_offsets  # noqa: PLC0414
+from leveret.amqp.spec import (
+    FRAME_END,
+    FRAME_METHOD,
+    BasicAck,
+    BasicDeliver,
+    BasicGetOk,
+    BasicReturn,
+)
 
 _EXTRA_HEADER_BYTES: Final = 64
 """The space to reserve in a content header for one more table entry."""
@@ -97,8 +109,8 @@ class Record:
         return memoryview(self.octets)[self._body_at :]
 
 
-def with_header(data: bytes | memoryview, name: str, value: int) -> bytes:
-    """Return the stored message `data` with the header `name` set to `value`.
+def with_header(data: bytes | memoryview, name: str, value: Any) -> bytes:
+    """Return the stored message `data` with the header `name` set to the number `value`.
 
     The message is returned unchanged if its headers are malformed, or have no room for more.
     """
@@ -125,7 +137,7 @@ def content_header_with_int64(record: Record, name: str, value: int) -> bytes:
     return with_table_entry(header, _long_entry_prefix(name) + _LONG.pack(value))
 
 
-def _replace_header_value(record: Record, name: str, value: int) -> bytes:
+def _replace_header_value(record: Record, name: str, value: Any) -> bytes:
     """Return the content header payload of `record` with the header `name` set to `value`."""
     try:
         edited = HeaderEditor(record.header)
@@ -141,8 +153,8 @@ def _long_entry_prefix(name: str) -> bytes:
     return encode_shortstr(name) + b"l"
 
 
-@lru_cache(maxsize=64)
-def _table_entry(name: str, value: int) -> bytes:
+@lru_cache(maxsize=64, typed=True)
+def _table_entry(name: str, value: Any) -> bytes:
     """Encode one entry of a field table, without the table's length."""
     return encode_table({name: value})[4:]
 
@@ -155,9 +167,7 @@ class DeliverEncoder:
     def __init__(self, channel: int, consumer_tag: str) -> None:
         """Prepare the encoder. Raise ValueError if `consumer_tag` is longer than 255 bytes."""
         self._channel = channel
-        self._method_prefix = spec.BasicDeliver.ID.to_bytes(4, "big") + encode_shortstr(
-            consumer_tag
-        )
+        self._method_prefix = BasicDeliver.ID.to_bytes(4, "big") + encode_shortstr(consumer_tag)
 
     def append(
         self,
@@ -220,7 +230,7 @@ def encode_ack(channel: int, delivery_tag: int, multiple: bool) -> bytes:  # noq
     """Return the frame of a basic.ack."""
     size = 13  # the method's ID, the tag, and an octet of flags
     return _ACK_FRAME.pack(
-        spec.FRAME_METHOD, channel, size, spec.BasicAck.ID, delivery_tag, multiple, spec.FRAME_END
+        FRAME_METHOD, channel, size, BasicAck.ID, delivery_tag, multiple, FRAME_END
     )
 
 
@@ -238,7 +248,7 @@ def encode_get_ok(
     message_count: the number of messages that are still ready in the queue.
     """
     stored = Record(record)
-    method = _GET_OK_HEAD.pack(spec.BasicGetOk.ID, delivery_tag, redelivered) + stored.route
+    method = _GET_OK_HEAD.pack(BasicGetOk.ID, delivery_tag, redelivered) + stored.route
     method += _MESSAGE_COUNT.pack(message_count)
     return encode_content(channel, method, stored.header, stored.body_view, frame_max)
 
@@ -251,7 +261,7 @@ def encode_return(
     RabbitMQ sends only the code's name as `reply_text`, without details.
     """
     stored = Record(record)
-    method = _RETURN_HEAD.pack(spec.BasicReturn.ID, reply_code) + encode_shortstr(reply_text)
+    method = _RETURN_HEAD.pack(BasicReturn.ID, reply_code) + encode_shortstr(reply_text)
     return encode_content(
         channel, method + stored.route, stored.header, stored.body_view, frame_max
     )

@@ -2,13 +2,15 @@
 
 The broker adds its own headers to clients' messages. It doesn't decode the values that it leaves
 alone, so they may be nested to any depth, or have types that wouldn't survive a round trip through
-Python.
+Python. This module is compiled.
 """
 
 from __future__ import annotations
 
 import struct
 from typing import Final
+
+from librt.strings import read_u32_be
 
 from leveret.amqp.content_header import (
     HEADER_BYTES_MIN,
@@ -42,7 +44,7 @@ _FLAGS: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
 _FLAG_BY_PROPERTY: Final = {name: 1 << (15 - index) for index, (name, _) in enumerate(PROPERTIES)}
 _FIXED_SIZES: Final = {"octet": 1, "longlong": 8}
-_STRING_TAG: Final = ord("S")
+_STRING_TAG: Final = 0x53  # S
 
 
 def split_off_header(header: bytes, name: str) -> tuple[bytes | None, bytes]:
@@ -61,11 +63,11 @@ def split_off_header(header: bytes, name: str) -> tuple[bytes | None, bytes]:
     try:
         table_at = table_offset(header)
         at = kept_at = table_at + 4
-        end = at + _LENGTH.unpack_from(header, table_at)[0]
+        end = at + int(read_u32_be(header, table_at))
         while at < end:
             value_at = at + 1 + header[at]
             if header[value_at] == _STRING_TAG:  # most are, so save the call
-                after = value_at + 5 + _LENGTH.unpack_from(header, value_at + 1)[0]
+                after = value_at + 5 + int(read_u32_be(header, value_at + 1))
             else:
                 after = skip_value(header, value_at, end)
             if header[at + 1 : value_at] == wanted:
@@ -73,7 +75,7 @@ def split_off_header(header: bytes, name: str) -> tuple[bytes | None, bytes]:
                 value = value or header[value_at:after]
                 kept_at = after
             at = after
-    except (IndexError, struct.error):
+    except IndexError:
         raise malformed_header() from None
     if at > end or end > len(header):
         raise malformed_header()
@@ -122,14 +124,14 @@ class HeaderEditor:
                 if not present & _FLAG_BY_PROPERTY[name]:
                     continue
                 if kind == "table":
-                    end = at + 4 + _LENGTH.unpack_from(header, at)[0]
+                    end = at + 4 + int(read_u32_be(header, at))
                     self._encoded_headers = split_table(header[at:end])
                 else:
                     # Without a fixed size, it is a short string, whose first byte is its length.
                     end = at + (_FIXED_SIZES.get(kind) or (1 + header[at]))
                     self._encoded_properties[name] = header[at:end]
                 at = end
-        except (IndexError, struct.error):
+        except IndexError:
             raise malformed_header() from None
         if at != len(header):
             raise malformed_header()

@@ -349,7 +349,8 @@ def _write_array(out: BytesWriter, items: Any, depth_left: int) -> None:
 def _write_value(out: BytesWriter, value: Any, kind: object, depth_left: int) -> None:
     """Write `value` with its type tag, as an instance of the class `kind`."""
     if kind is str:
-        encoded: bytes = value.encode("utf-8", "surrogateescape")
+        text: str = value
+        encoded = text.encode("utf-8", "surrogateescape")
         out.append(_STRING)
         write_u32_be(out, len(encoded))
         out.write(encoded)
@@ -371,10 +372,15 @@ def _write_value(out: BytesWriter, value: Any, kind: object, depth_left: int) ->
         out.append(_BYTES)
         out.write(encode_longstr(bytes(value)))
     elif isinstance(value, _TYPES_WITH_LENGTH):
-        _write_value(out, value, _built_in_base(value), depth_left)
+        _write_subclass(out, value, depth_left)
     else:
         out.write(encode_fixed_size(value))
 
 
-def _built_in_base(value: object) -> type:
-    return next(base for base in _TYPES_WITH_LENGTH if isinstance(value, base))
+def _write_subclass(out: BytesWriter, value: Any, depth_left: int) -> None:
+    base = next(one for one in _TYPES_WITH_LENGTH if isinstance(value, one))
+    if base is str:
+        out.append(_STRING)
+        out.write(encode_longstr(value.encode("utf-8", "surrogateescape")))
+    else:
+        _write_value(out, value, base, depth_left)

@@ -201,7 +201,7 @@ def frame_delivery(
     write_u32_be(head, _END_THEN_BODY << 16 | channel)
     write_u32_be(head, size)
     out.append(head.getvalue())
-    out.append(stored[body_at:])
+    out.append(record[body_at:])
     out.append(b"\xce")
     return True
 

@@ -11,14 +11,15 @@ This module is compiled.
 
 from __future__ import annotations
 
+from struct import Struct
 from typing import Final
 
 from librt.strings import BytesWriter, read_u16_le, read_u32_le, write_u16_le, write_u32_le
 
 _DEAD_LETTER_BIT: Final = 0x8000
 _ROUTE_LENGTH_MASK: Final = 0x7FFF
-_LENGTHS_END_MAX: Final = 2 + 2 * 256 + 4
-"""The offset of the content header after the longest route."""
+_ROUTE_LENGTH: Final = Struct("<H")
+_HEADER_LENGTH: Final = Struct("<I")
 
 
 def encode_record(
@@ -48,5 +49,7 @@ def record_offsets(record: bytes | memoryview) -> tuple[int, int]:
         route_size: int = read_u16_le(record, 0)
         header_at = 6 + (route_size & _ROUTE_LENGTH_MASK)
         header_size: int = read_u32_le(record, header_at - 4)
-        return header_at, header_at + header_size
-    return record_offsets(record[:_LENGTHS_END_MAX].tobytes())
+    else:  # librt reads only bytes
+        header_at = 6 + (_ROUTE_LENGTH.unpack_from(record)[0] & _ROUTE_LENGTH_MASK)
+        header_size = _HEADER_LENGTH.unpack_from(record, header_at - 4)[0]
+    return header_at, header_at + header_size

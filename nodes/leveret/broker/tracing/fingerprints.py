@@ -7,33 +7,24 @@ A fingerprint never contains the body or a task's arguments. It has one of three
 - `R`, a state and the header, for a task's result. A failure includes the exception's class.
 
 Every task gets a fingerprint, so for speed it is cut out of the stored message without decoding it.
+This module is compiled.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from typing import Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final
 from zlib import crc32
 
 from leveret.amqp.content_header import CONTENT_ENCODING, CONTENT_TYPE, HEADER_BYTES_MIN, HEADERS
-from leveret.amqp.delivery import record_offsets
-from leveret.amqp.editing import HeaderEditor
-from leveret.amqp.errors import AmqpError
-from leveret.amqp.fields import Value, decode_value, encode_shortstr, split_table
-from leveret.amqp.properties import Properties
+from leveret.amqp.records import record_offsets
+from leveret.broker.tracing.long_headers import HEADER_BYTES_MAX, shorten_header
 
 ALWAYS_TRACED_MARKERS: Final = (b"taskS", b"\x05at_msl")
 """Byte strings that identify the content header of a task, result or workflow message."""
 TASK_RESULTS_ROUTING_KEY: Final = "amq.rabbitmq.reply-to.trace"
 """The routing key with which workers report failures of tasks whose results nobody stores."""
-HEADER_BYTES_MAX: Final = 4096
-"""The size above which a content header is traced without its long values."""
-VALUE_LENGTH_MAX: Final = 200
-"""The longest header value, in characters, that a shortened header keeps."""
-HEADERS_READ_MAX: Final = 100
-"""The maximum number of headers that are read from an oversized content header."""
 SAMPLE_RANGE: Final = 1 << 32
 """The exclusive upper bound of the values that `sample_hash` returns."""
 
@@ -52,15 +43,6 @@ _ADDED_HEADER_PATTERN: Final = re.compile(
     # A queue negates the delay, which may change its type.
     rb"|\x07x-delay(?:[bB].|[suU]..|[Iif].{4}|D.{5}|[lLd].{8}|S.{4}[-+.0-9]*)",
     re.DOTALL,
-)
-_PRIORITY_HEADERS: Final = (
-    "task",
-    "id",
-    "parent_id",
-    "root_id",
-    "retries",
-    "x-snoozes",
-    "traceparent",
 )
 
 RawBytes = bytes | memoryview
@@ -82,7 +64,7 @@ def full_fingerprint(record: RawBytes) -> bytes:
     header_at, body_at = record_offsets(record)
     header = bytes(record[header_at:body_at])
     if len(header) > HEADER_BYTES_MAX:
-        header = _shorten_header(header)
+        header = shorten_header(header)
     at = header.find(_ARGSREPR_HEADER_BYTES)
     while at >= 0:
         start = at + len(_ARGSREPR_HEADER_BYTES) + 4
@@ -139,99 +121,3 @@ def _find_header_table(data: RawBytes, header_at: int) -> tuple[int, bool]:
     if present & CONTENT_ENCODING:
         at += 1 + data[at]
     return at, bool(present & HEADERS)
-
-
-def _iter_scalar_headers(header: bytes) -> Iterator[tuple[str, Value]]:
-    """Yield a task's ID headers and the first few other headers, except arrays and tables.
-
-    The remaining headers aren't decoded, which bounds the cost.
-    """
-    at, has_table = _find_header_table(header, 0)
-    if not has_table:
-        return
-    table = header[at : at + 4 + int.from_bytes(header[at : at + 4])]
-    first = split_table(table, HEADERS_READ_MAX)
-    for name in (*_PRIORITY_HEADERS, *first):
-        data = first.get(name, b"")
-        if not data and len(first) == HEADERS_READ_MAX:
-            data = table.partition(encode_shortstr(name))[2]
-        if data[:1] not in {b"", b"A", b"F"}:  # arrays and tables take long to decode
-            with suppress(AmqpError):
-                yield name, decode_value(data)
-
-
-def _shorten_header(header: bytes) -> bytes:
-    """Shrink an oversized content header to the message's IDs and its short header values."""
-    try:
-        properties = Properties.decode(header)
-        kept = Properties(
-            message_id=properties.message_id,
-            correlation_id=properties.correlation_id,
-            reply_to=properties.reply_to,
-        )
-        values = list(_iter_scalar_headers(header))
-    except AmqpError:
-        return Properties().encode(0)
-    headers: dict[str, Value] = {}
-    room = HEADER_BYTES_MAX // 2
-    for name, value in values:
-        if isinstance(value, (str, int)) and len(str(value)) <= VALUE_LENGTH_MAX:
-            room -= len(name) + len(str(value))
-            if room < 0:
-                break
-            headers[name] = value
-    kept.headers = headers
-    return kept.encode(0)
-
-
-class ParsedFingerprint(NamedTuple):
-    """The fields of a message that were recovered from its fingerprint."""
-
-    task_id: str = ""
-    message_id: str = ""
-    correlation_id: str = ""
-    reply_to: str = ""
-    type: str = ""
-    headers: dict[str, Value] = {}  # noqa: RUF012 - nobody changes it
-    state: str | None = None
-    """A result's state, such as `SUCCESS` or `FAILURE KeyError`. None for other messages."""
-
-    def header_text(self, name: str) -> str:
-        """Return a header's value as JSON-safe text, or "" if it is missing or isn't a scalar."""
-        value = self.headers.get(name)
-        return _to_text(value) if isinstance(value, (str, bytes, int, float)) else ""
-
-
-def parse_fingerprint(fingerprint: bytes) -> ParsedFingerprint:
-    """Parse a fingerprint, leaving out any parts that the client encoded incorrectly."""
-    if fingerprint.startswith(b"#"):
-        return ParsedFingerprint(task_id=_to_text(fingerprint[1:]))
-    state = None
-    if fingerprint.startswith(b"R"):
-        words, _, fingerprint = fingerprint[1:].partition(b"\n")
-        state = _to_text(words)
-    try:
-        edited = HeaderEditor(fingerprint)
-        properties = Properties.decode(fingerprint)
-        ids = properties.message_id, properties.correlation_id, properties.reply_to, properties.type
-    except AmqpError:
-        return ParsedFingerprint(state=state)
-    headers = {name: edited.get(name) for name in edited.names if not name.endswith("argsrepr")}
-    task_id = headers.get("id") if "task" in headers else None
-    if state is not None:
-        # A result's first filter value is its task's ID. The second identifies the calling process.
-        addressed = headers.get("x-stream-filter-value")
-        task_id = addressed[0] if isinstance(addressed, list) and addressed else ids[1]
-    task, message, correlation, reply_to, kind = (
-        _to_text(one) if isinstance(one, str) else "" for one in (task_id, *ids)
-    )
-    return ParsedFingerprint(task, message, correlation, reply_to, kind, headers, state)
-
-
-def _to_text(value: str | bytes | float) -> str:
-    if isinstance(value, str):
-        value = value.encode("utf-8", "surrogateescape")
-    if isinstance(value, int) and not isinstance(value, bool):
-        # Integer subclasses for AMQP types would otherwise print their class names.
-        return f"{value:d}"
-    return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)

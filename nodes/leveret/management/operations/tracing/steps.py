@@ -13,12 +13,8 @@ import msgspec
 from leveret.amqp import Properties
 from leveret.amqp.delivery import Record
 from leveret.broker.tracing.archive import EventGroup
-from leveret.broker.tracing.fingerprints import (
-    TASK_RESULTS_ROUTING_KEY,
-    ParsedFingerprint,
-    full_fingerprint,
-    parse_fingerprint,
-)
+from leveret.broker.tracing.fingerprint_parser import ParsedFingerprint, parse_fingerprint
+from leveret.broker.tracing.fingerprints import TASK_RESULTS_ROUTING_KEY, full_fingerprint
 from leveret.task_protocol.histories import names, run_states, wire
 from leveret.task_protocol.histories.records import (
     AttemptFailed,

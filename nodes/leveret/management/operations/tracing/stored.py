@@ -16,7 +16,7 @@ from leveret.broker.queues.actions.criteria import CriteriaMatcher, SearchCriter
 from leveret.broker.queues.actions.peek import PeekedMessage
 from leveret.broker.queues.actions.search import SearchStep
 from leveret.broker.tracing.archive import EventGroup, EventKind
-from leveret.broker.tracing.fingerprints import parse_fingerprint
+from leveret.broker.tracing.fingerprint_parser import parse_fingerprint
 from leveret.catalog.model import Queue
 from leveret.consensus.entries import payload_timestamp
 from leveret.management.operations.context import NodeContext

@@ -24,7 +24,7 @@ from leveret.broker.access import AccessRight, ResourceKind, ResourceRefused
 from leveret.broker.outside_users import Subject, settle
 from leveret.broker.stream_keys import DELETE_HEADER, KEY_ARGUMENT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
-from leveret.broker.tracing.fingerprints import parse_fingerprint
+from leveret.broker.tracing.fingerprint_parser import parse_fingerprint
 from leveret.management.operations.access_rules import (
     VhostAccess,
     has_tag,
