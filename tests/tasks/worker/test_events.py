@@ -67,13 +67,13 @@ async def test_a_custom_event_is_sent_after_its_task_has_ended(
     async with leveret_worker(app) as worker:
         result = await tell.send()
         await result
-        monkeypatch.setattr(worker.events, "add_event", lambda *event: sent.append(event))
+        monkeypatch.setattr(worker.events, "add_custom_event", lambda *event: sent.append(event))
         contexts[0].run(tell.send_event, "task-fed", hares=3)
         contexts[0].run(tell.update_state, state="LATE")
         await trio.sleep(1)
 
     assert [("task-fed", result.id, {"hares": 3})] == [
-        (kind, request.id, fields) for kind, request, fields in sent
+        (event.type, task_id, event.fields) for task_id, event in sent
     ]
 
 

@@ -87,6 +87,15 @@ class PendingPublish(Future[None]):
         self.owner: Owner | None = None
         self.names_owner = False
 
+    def result(self) -> None:
+        """Raise a copy of the error. Its traceback would otherwise keep the message in a cycle."""
+        assert self.is_done
+        if self.error is None:
+            return
+        if isinstance(self.error, ClientError):
+            raise copy_error(self.error) from self.error.__cause__
+        raise self.error
+
     def name_owner(self, wire: Wire) -> None:
         """Have the broker check the message's owner, if it has one."""
         if self.owner is None or self.names_owner:

@@ -157,6 +157,8 @@ def _distribute(request: Request, items: Mapping[int, Any], returned: object) ->
         )
     if request._batch_calls and not request.called_directly:
         request._batch_outcomes = dict(zip(items, map(ItemOutcome, values), strict=True))
+        if request.task_context is not None:
+            request.task_context.errors += [one for one in values if isinstance(one, BaseException)]
         return None
     if items:
         value = values[0]

@@ -449,6 +449,7 @@ class RunnableTask(TaskOptions, Generic[P, R, T]):
         if request.called_directly:
             return
         if request.task_context is not None:
+            request.task_context.errors.append(predicate)
             request.save_context()
             request.task_context.build_next_attempt(cast("Any", self).app, request, predicate)
         request.add_next_attempt(predicate)

@@ -41,6 +41,7 @@ from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.shared_loop import is_cancellation
 
 from .async_library import ASYNCIO, TRIO, explain_wrong_library, run_on
+from .release import release_call
 from .runnable import RunnableTask
 from .termination import is_shielded, stop_delay_s
 
@@ -84,6 +85,8 @@ class TaskResult(Struct, frozen=True):
     value: Any
     traceback: str | None = None
     runtime_s: float = 0.0
+    size: int = 0
+    """About how many bytes the value or the traceback takes when it is stored."""
 
     @property
     def is_failure(self) -> bool:
@@ -233,8 +236,22 @@ def run_untraced(
                 _clean_up_revoked(task, request)
             if _should_propagate(request, error):
                 raise
-            return _handle_exception(task, request, error, started_at, may_autoretry=has_begun)
-        return _handle_return(task, request, value, started_at)
+            return _unless_late(
+                request,
+                _handle_exception(task, request, error, started_at, may_autoretry=has_begun),
+            )
+        return _unless_late(request, _handle_return(task, request, value, started_at))
+
+
+def _unless_late(request: Request, result: TaskResult) -> TaskResult:
+    """Return a result, or an empty one if the function has outlived its call.
+
+    Nobody would free an exception from the frames of the callers that it is returned to.
+    """
+    if request.task_context is None or not request.task_context.has_ended:
+        return result
+    release_call(request)
+    return TaskResult(states.IGNORED, None)
 
 
 def _refuse_coroutine(coroutine: CoroutineType[Any, Any, Any]) -> NoReturn:
@@ -350,7 +367,11 @@ async def call_async_errback(task: AnyTask, error: BaseException, call: Callable
             with hook_thread.database.shared():
                 await call()
 
-    await run_on(task._choose_async_library(task.app.conf), handle)
+    origin = error.__traceback__
+    try:
+        await run_on(task._choose_async_library(task.app.conf), handle)
+    finally:
+        error.__traceback__ = origin  # the frame of `handle` refers to the error
 
 
 def _should_propagate(request: Request, error: BaseException) -> bool:
@@ -392,12 +413,13 @@ def report_late_failure(task: AnyTask, request: Request, result: TaskResult) -> 
         signals.task_failure.send(task, **_call_fields(request), **details)
 
 
-def check_serializable(task: AnyTask, request: Request, value: object) -> None:
-    """Raise the serializer's error if a value that the task reports couldn't be stored."""
-    if task.app._results.destination(request.reply_to) is not None or request.chord:
-        serialization.type_headers(
-            value, serialization.encode(value, task.app.conf.result_serializer)
-        )
+def check_serializable(task: AnyTask, request: Request, value: object) -> int:
+    """Return the stored size of a value that the task reports, or raise the serializer's error."""
+    if task.app._results.destination(request.reply_to) is None and not request.chord:
+        return 0
+    encoded = serialization.encode(value, task.app.conf.result_serializer)
+    serialization.type_headers(value, encoded)
+    return len(encoded[2])
 
 
 def unstorable_result_error(error: Exception, reply_to: str | None) -> Exception:
@@ -417,6 +439,7 @@ def _handle_return(task: AnyTask, request: Request, value: object, started_at: f
         runtime_s = time.perf_counter() - started_at
         result = TaskResult(states.SUCCESS, outcomes, None, runtime_s)
         return _finish(task, request, result, states.IGNORED)
+    size = len(value) if type(value) is str else 0
     if type(value) not in _SCALAR_TYPES:
         if isinstance(value, Retry) and value is request.next_attempt:  # retry(throw=False)
             return _handle_exception(task, request, value, started_at)
@@ -425,11 +448,11 @@ def _handle_return(task: AnyTask, request: Request, value: object, started_at: f
         is_needed = not is_ignored or is_chord_part
         try:
             if is_needed and not request.is_eager:
-                check_serializable(task, request, value)
+                size = check_serializable(task, request, value)
         except Exception as error:  # noqa: BLE001 - a serializer may raise anything
             reported = unstorable_result_error(error, request.reply_to)
             return _handle_exception(task, request, reported, started_at)
-    result = TaskResult(states.SUCCESS, value, runtime_s=time.perf_counter() - started_at)
+    result = TaskResult(states.SUCCESS, value, None, time.perf_counter() - started_at, size)
     if not _commit(task, request, result):
         return result
     finishing_tasks[request.id] = states.SUCCESS, value, None
@@ -504,6 +527,8 @@ def _handle_exception(
         ).with_traceback(error.__traceback__)
     elif may_autoretry and not request._batch_calls:
         error = task.autoretry(error)
+    if request.task_context is not None:
+        request.task_context.errors.append(error)
     text = "".join(
         traceback.format_exception(type(error), error, _strip_runner_frame(error.__traceback__))
     )
@@ -528,7 +553,7 @@ def _handle_exception(
         finishing_tasks[request.id] = states.RETRY, error.exc or error, text
         text += _call_hook(request, task.on_retry, error.exc, *call, info)
         signals.task_retry.send(task, request=request, reason=error, einfo=info)
-        result = TaskResult(states.RETRY, error, text, runtime_s)
+        result = TaskResult(states.RETRY, error, text, runtime_s, len(text))
         return _finish(task, request, result, states.RETRY)
     finishing_tasks[request.id] = states.FAILURE, error, text
     is_rejected = isinstance(error, Reject)  # a failure for the caller, but not for the hooks
@@ -542,7 +567,7 @@ def _handle_exception(
         _pause_for_follow_ups(task, request, TaskResult(states.FAILURE, error, text, runtime_s))
     if not is_rejected:
         text += _call_hook(request, task.after_return, states.FAILURE, error, *call, info)
-    result = TaskResult(states.FAILURE, error, text, runtime_s)
+    result = TaskResult(states.FAILURE, error, text, runtime_s, len(text))
     return _finish(task, request, result, states.REJECTED if is_rejected else states.FAILURE)
 
 

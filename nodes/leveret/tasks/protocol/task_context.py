@@ -23,6 +23,10 @@ class TaskContext(Protocol):
     is_revoked: bool
     is_stop_due: bool
     """Whether the function must not begin, because a terminate came during the hooks before it."""
+    has_ended: bool
+    """Whether the attempt has left the worker, so that nobody waits for the function any more."""
+    errors: list[BaseException]
+    """What the task has raised. The end of the attempt frees their frames."""
     deadline_s: float
     """When the code that a terminate spares must have ended, on the clock `time.monotonic`."""
 

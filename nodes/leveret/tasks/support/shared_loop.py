@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
@@ -29,7 +30,10 @@ CLEANUP_TIMEOUT_S: Final = 1.0
 
 is_loop_blocked: Final = ContextVar("is_loop_blocked", default=False)
 """Whether the shared loop's thread is waiting for the current code, in an eager `delay`."""
-_current_job: Final[ContextVar[_Job | None]] = ContextVar("current_job", default=None)
+_current_job: Final[ContextVar[Callable[[], _Job | None]]] = ContextVar(
+    "current_job", default=lambda: None
+)
+"""A weak reference, because a job keeps its context, and its error keeps copies of that."""
 _dispatcher: Final[trio.lowlevel.RunVar[_Dispatcher]] = trio.lowlevel.RunVar("dispatcher")
 _loops_by_pid: Final[dict[int, asyncio.AbstractEventLoop]] = {}
 """The loop is stored by process ID, because a forked child doesn't inherit its thread."""
@@ -81,7 +85,7 @@ wait_for_job: Callable[[trio.Event], Awaitable[None]] = trio.Event.wait
 
 def is_cancellation(error: BaseException) -> bool:
     """Return whether `error` is how the caller of `run_on_asyncio` cancels the current code."""
-    job = _current_job.get()
+    job = _current_job.get()()
     return (
         job is not None
         and job.is_cancelled
@@ -116,7 +120,7 @@ def holds_up_loop() -> bool:
 class _Job:
     """A coroutine function that was handed to the loop, with its result."""
 
-    __slots__ = ("context", "done", "function", "is_cancelled", "outcome", "task")
+    __slots__ = ("__weakref__", "context", "done", "function", "is_cancelled", "outcome", "task")
 
     def __init__(self, function: Callable[[], Awaitable[object]]) -> None:
         self.function = function
@@ -127,7 +131,7 @@ class _Job:
         self.outcome: Outcome[Any] | None = None
 
     async def run(self) -> None:
-        _current_job.set(self)
+        _current_job.set(weakref.ref(self))
         self.outcome = await acapture(self.function)
 
 

@@ -79,7 +79,11 @@ class TaskExecutor:
                 threads = self.conditions.threads
                 start = Start(self._worker, attempt, action, progress, slots, threads)
                 run = self.conditions.select(start)
-                result = await run(start)
+                try:
+                    result = await run(start)
+                except BaseException as error:
+                    attempt.note_error(error)
+                    raise
         except slot.CallExpired:
             result = revoked_result(REASON_EXPIRED)
         except RequeueMessage:
@@ -90,6 +94,7 @@ class TaskExecutor:
                 raise
         finally:
             self._stop(attempt)
+            progress.detach()
         await progress.flush(close=True)
         if result is not None:
             if attempt.may_have_missed_cancel:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 from typing import Final
 
-ALLOCATIONS_PER_MESSAGE: Final = 10
+ALLOCATIONS_PER_MESSAGE: Final = 2
 
 
 class GarbageCollectorTuner:
@@ -19,7 +19,7 @@ class GarbageCollectorTuner:
     Examples:
         >>> tuner, before = GarbageCollectorTuner(), gc.get_threshold()
         >>> tuner.adapt_to(1_000)
-        >>> gc.get_threshold()[0] >= 10_000
+        >>> gc.get_threshold()[0] >= 2_000
         True
         >>> tuner.adapt_to(0)
         >>> gc.get_threshold() == before

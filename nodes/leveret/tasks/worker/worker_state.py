@@ -25,6 +25,7 @@ from .attempts.decisions import RequeueMessage
 from .attempts.limit_waits import LimitWaits
 from .attempts.mailbox import ShutDown, WorkerMailbox, WorkerMessage
 from .attempts.request_tracker import RequestTracker
+from .attempts.unsent_bytes import UnsentBytes
 from .intake.batch_room import BatchRoom
 from .intake.held_messages import HeldMessages
 from .intake.prefetch import AdaptivePrefetch
@@ -102,6 +103,7 @@ class WorkerState:
         self.prefetch = AdaptivePrefetch(
             concurrency, async_concurrency=pools.async_concurrency, multiplier=multiplier
         )
+        self.unsent = UnsentBytes(lambda: self.concurrency)
         self.held_messages = HeldMessages(self.prefetch)
         self.batch_room = BatchRoom(self.prefetch, self.registry)
 

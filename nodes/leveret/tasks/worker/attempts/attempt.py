@@ -15,6 +15,7 @@ from leveret.client import Message, lowlevel
 from leveret.tasks import states
 from leveret.tasks.app.task import Task
 from leveret.tasks.exceptions import TaskRevokedError
+from leveret.tasks.execution.release import release_call
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.execution.termination import FINISH_TIMEOUT_S
@@ -25,6 +26,7 @@ from leveret.tasks.worker.pools.task_context import AttemptContext
 from .claim import Resource, StartClaim
 from .decisions import DeliveryFacts
 from .receipt import Receipt
+from .unsent_bytes import UnsentBytes
 
 if TYPE_CHECKING:
     from leveret.tasks.app import App
@@ -74,8 +76,25 @@ class ReceivedCall:
         self.reported_failure: tuple[str, object] | None = None
         """The final state and value that the task has set with `update_state`. They are stored if
         the task then raises `Ignore`."""
+        self.unsent: UnsentBytes | None = None
+        """Counts what the call has produced, once it may start."""
         self.owes_follow_ups = True
         """False if a call must report a failure after its follow-ups were sent or given up."""
+
+    def note_error(self, error: BaseException) -> None:
+        """Have the end of the attempt free the frames of an error, which refer to the call."""
+        if self.context is not None:
+            self.context.errors.append(error)
+
+    def add_unsent(self, size: int) -> None:
+        """Count bytes that wait for the broker. Any thread may call this."""
+        if self.unsent is not None:
+            self.unsent.add(self, size)
+
+    def remove_unsent(self, size: int | None = None) -> None:
+        """Stop counting some of the call's bytes, or all of them."""
+        if self.unsent is not None:
+            self.unsent.remove(self, size)
 
     async def build(
         self, app: App, function: Callable[..., OutgoingBatch], result: TaskResult
@@ -196,6 +215,12 @@ class Attempt(ReceivedCall):
         if self.request.next_attempt is None:
             self.committed_result = result
         return True
+
+    def release(self) -> None:
+        """Let go of the call, which has left the worker."""
+        self.committed_result = None
+        release_call(self.request)
+        self.remove_unsent()
 
     def on_end_stored(self) -> None:
         """Let the worker acknowledge the attempt's cancel, if there is one."""

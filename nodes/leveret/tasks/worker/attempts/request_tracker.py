@@ -69,6 +69,7 @@ class RequestTracker:
         """Forget an attempt that has ended."""
         same_id = self._attempts[attempt.request.id]
         del same_id[attempt]
+        attempt.release()
         if not same_id:
             del self._attempts[attempt.request.id]
 

@@ -18,6 +18,7 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.ids import apparent_age_s, new_id
 from leveret.tasks import states
 from leveret.tasks.app.task import Task
+from leveret.tasks.execution.release import release_call
 from leveret.tasks.execution.runner import TaskKilled, TaskResult
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support import tenants
@@ -289,6 +290,8 @@ class Batcher:
                     attempts[index].request._batch_outcome = outcome
                     attempts[index].claim.has_outcome = True
                 return
+        finally:
+            release_call(request)
         log.warning(
             "a batch of task %s has failed, so each of its %d calls runs again alone:\n%s",
             task.name,

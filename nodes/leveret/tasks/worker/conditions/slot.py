@@ -19,6 +19,7 @@ from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.worker.attempts.attempt import Attempt
 from leveret.tasks.worker.attempts.claim import Resource
 from leveret.tasks.worker.attempts.decisions import RequeueMessage
+from leveret.tasks.worker.attempts.unsent_bytes import COUNTED_BYTES_MIN
 from leveret.tasks.worker.intake.early_acks import EarlyAckBatcher
 from leveret.tasks.worker.ownership.owner import TaskOwnership
 from leveret.tasks.worker.pools import TimeLimits, thread_pool
@@ -55,6 +56,7 @@ class SlotRunner:
         self._worker = worker
         self._nursery = nursery
         self._trio_token = trio.lowlevel.current_trio_token()
+        self._unsent = worker.unsent
         self._ownership = ownership
         self._finalizer = finalizer
         self._early_acks = early_acks
@@ -78,6 +80,7 @@ class SlotRunner:
             is_interrupted=self._worker.pools.interrupts_functions,
         )
         attempt.attach(context)
+        attempt.unsent = self._unsent
         limits, in_child = start.choose_pool()
         if limits != request.timelimit:
             request._add_time_limits(*limits)
@@ -103,6 +106,8 @@ class SlotRunner:
         if start.slots is not None:
             await self._worker.pools.take_slot(start.slots)
         try:
+            if self._unsent.is_full:
+                await self._unsent.wait_for_room()
             attempt.claim.wait_for(Resource.POOL)
             for step in start.last_steps:
                 due_time.check(attempt)  # a step may free the call's key
@@ -110,6 +115,8 @@ class SlotRunner:
             result = await self._run_in_pool(
                 start, context, limits, in_child=in_child, reports_start=reports_start
             )
+            if result.size >= COUNTED_BYTES_MIN:
+                attempt.add_unsent(result.size)
         finally:
             if start.slots is not None:
                 start.slots.release()
@@ -122,8 +129,12 @@ class SlotRunner:
 
     def _run_in_thread(self, attempt: Attempt) -> TaskResult:
         request = attempt.request
+        if self._unsent.is_full:
+            self._unsent.block_until_room()
         _start(attempt, in_child=False)
         result = run_task(attempt.task, request)
+        if result.size >= COUNTED_BYTES_MIN:  # the loop would notice only many calls later
+            attempt.add_unsent(result.size)
         if request.direct_reply_to is not None:
             self._finalizer.reply_from_thread(attempt, result)
         return result

@@ -30,6 +30,7 @@ from leveret.tasks import signals, states
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import SoftTimeLimitExceeded
 from leveret.tasks.execution import follow_ups
+from leveret.tasks.execution.release import release_call
 from leveret.tasks.execution.runner import (
     TaskKilled,
     TaskResult,
@@ -41,6 +42,7 @@ from leveret.tasks.execution.step_errors import PickledByState, is_step
 from leveret.tasks.execution.termination import is_shielded, take_stop
 from leveret.tasks.protocol.message import CustomEvent, ItemOutcome, Request
 from leveret.tasks.support import hooks
+from leveret.tasks.support.frames import clear_frames
 
 from .child_pipe import ChildPipe
 from .child_set_up import WorkerStart, set_up_process, set_up_spawned_child
@@ -142,6 +144,7 @@ class _TaskLoop:
     def __init__(self, fd: int) -> None:
         self.is_stop_due = False
         """Whether this process knows that its task is terminated."""
+        self.errors: list[BaseException] = []
         self._is_finishing = False
         self._has_checked = False
         """Whether the task looks out for a terminate, whose signal usually overtakes its check."""
@@ -175,12 +178,18 @@ class _TaskLoop:
         with suppress(EOFError, ConnectionError, TaskKilled):
             self._send(pickle.dumps((READY_MESSAGE, None)))
             while True:
-                values, soft_s, sent_at = self._pipe.receive()
-                if LogFile.current is not None:
-                    LogFile.current.follow()
-                request = Request.from_values(values)
-                result = self._run_task(app, request, soft_s, sent_at)
-                self._send(_pickle_result(app, request, result))
+                self._serve(app, *self._pipe.receive())
+                clear_frames(self.errors)
+                self.errors.clear()
+
+    def _serve(self, app: App, values: Any, soft_s: float | None, sent_at: float) -> None:
+        """Run one task, and keep nothing of it while the process is idle."""
+        if LogFile.current is not None:
+            LogFile.current.follow()
+        request = Request.from_values(values)
+        result = self._run_task(app, request, soft_s, sent_at)
+        self._send(_pickle_result(app, request, result))
+        release_call(request)
 
     def put_nowait(self, record: logging.LogRecord) -> None:
         """Send a log record to the worker. `QueueHandler` calls this."""
@@ -208,12 +217,14 @@ class _TaskLoop:
             finally:
                 self._is_interruptible = False
         except SoftTimeLimitExceeded as error:  # raised just before or after the task's own code
+            self.errors.append(error)
             return TaskResult(states.FAILURE, error, f"{error}\n")
         finally:
             request.report_state = request.task_context = None
 
     build_next_attempt = staticmethod(follow_ups.build_next_attempt)
 
+    has_ended = False
     is_running = False
     is_revoked = False  # only the worker knows
     deadline_s = 0.0  # a time limit never waits, and the worker enforces that of a terminate
@@ -351,7 +362,7 @@ def _pickle_result(
     memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
     def message(value: object, changes: list[Any]) -> object:
-        values = result.state, value, result.traceback, result.runtime_s
+        values = result.state, value, result.traceback, result.runtime_s, result.size
         return kind, (values, memory_kib, changes)
 
     value = result.value

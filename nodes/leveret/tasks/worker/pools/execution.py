@@ -300,28 +300,31 @@ class ExecutionPools:
         if task.is_async:
             return await run_with_time_limits(task, request, limits, before_call)
 
-        def call() -> TaskResult:
+        results: list[TaskResult] = []
+
+        def call() -> None:
             before_call()
-            return run_task(task, request)
+            # If it were returned, its error and the frames of the callers would keep each other.
+            results.append(run_task(task, request))
 
         if self._run_function is not None:
             with trio.move_on_after(limits[0] or float("inf")):
-                return await self._run_function(call, partial(stop_delay_s, context))
-        elif in_time := await self._run_in_thread(call, limits):
-            return in_time
+                await self._run_function(call, partial(stop_delay_s, context))
+                return results.pop()
+        elif await self._run_in_thread(call, limits):
+            return results.pop()
         return await fail_abandoned_task(task, request, TimeLimitExceeded(limits[0]))
 
-    async def _run_in_thread(
-        self, call: Callable[[], TaskResult], limits: TimeLimits
-    ) -> TaskResult | None:
-        """Return what `call` returns, or None at the hard time limit."""
+    async def _run_in_thread(self, call: Callable[[], None], limits: TimeLimits) -> bool:
+        """Run `call`, and return whether it has ended before the hard time limit."""
         hard, soft = limits
         if hard is None and soft is None:
-            return await thread_pool.run_sync_in_thread(
+            await thread_pool.run_sync_in_thread(
                 call, limiter=self._thread_limiter, abandon_on_cancel=True
             )
+            return True
         interrupter = _SoftLimitInterrupter()
-        result: Outcome[TaskResult] | None = None  # the nursery would wrap an error in a group
+        result: Outcome[None] | None = None  # the nursery would wrap an error in a group
         with trio.move_on_after(float("inf") if hard is None else hard):
             async with trio.open_nursery() as nursery:
                 if soft is not None:
@@ -332,7 +335,9 @@ class ExecutionPools:
                     abandon_on_cancel=True,
                 )
                 nursery.cancel_scope.cancel()
-        return None if result is None else result.unwrap()
+        if result is not None:
+            result.unwrap()
+        return result is not None
 
 
 async def fail_abandoned_task(
@@ -352,10 +357,10 @@ class _SoftLimitInterrupter:
         self._lock = interruptible_lock()
         self._thread_id: int | None = None
 
-    def run(self, call: Callable[[], TaskResult]) -> TaskResult:
+    def run(self, call: Callable[[], None]) -> None:
         self._thread_id = threading.get_ident()
         try:
-            return call()
+            call()
         finally:
             self._thread_id = None
             with self._lock:  # wait for an `interrupt` that has read the ID

@@ -47,13 +47,22 @@ class MainThreadRunner:
 
         signal.signal(_INTERRUPT_SIGNAL, self._on_interrupt)
         threading.Thread(target=run_loop, name="leveret.tasks worker", daemon=True).start()
-        for function, future in iter(lambda: wait_for_item(self._jobs), None):
-            with suppress(TaskKilled):
-                self._running = future
-                if future.set_running_or_notify_cancel():
-                    future.set_result(capture(function))
-                self._running = None
+        while self._run_next_job():
+            self._stop_delays = {}
         outcomes[0].unwrap()
+
+    def _run_next_job(self) -> bool:
+        """Wait for a job and run it. Return False once the event loop has ended."""
+        if (job := wait_for_item(self._jobs)) is None:
+            return False
+        function, future = job
+        with suppress(TaskKilled):
+            self._running = future
+            if future.set_running_or_notify_cancel():
+                future.set_result(capture(function))
+            self._running = None
+        del job, function, future  # the traceback of a task's error keeps this frame
+        return True
 
     async def run(self, function: Callable[[], T], stop_delay_s: Callable[[], float]) -> T:
         """Run a function in the main thread. Cancellation raises `TaskKilled` in it.

@@ -37,6 +37,7 @@ class AttemptContext:
 
     has_paused = False
     is_closed = False
+    has_ended = False
     is_running = False
     is_in_doubt = False
     is_revoked = False
@@ -58,6 +59,7 @@ class AttemptContext:
         self._trio_token = trio_token
         self._commit: Callable[[TaskResult | None], bool] | None = commit
         self._is_interrupted = is_interrupted
+        self.errors: list[BaseException] = []
 
     # In the task's thread
 

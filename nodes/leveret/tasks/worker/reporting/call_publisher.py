@@ -18,6 +18,7 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage, is_call
 from leveret.tasks.sending.message_builder import sent_events
+from leveret.tasks.support.frames import clear_frames
 from leveret.tasks.worker.attempts.attempt import ReceivedCall
 from leveret.tasks.worker.intake.held_messages import HeldMessages
 from leveret.tasks.worker.ownership.owner import TaskOwnership
@@ -27,7 +28,7 @@ from .brief_results import cut_results
 if TYPE_CHECKING:
     from leveret.tasks.app import App
     from leveret.tasks.transport.async_transport import AsyncTransport
-    from leveret.tasks.worker.pools.task_context import AttemptContext
+from leveret.tasks.worker.pools.task_context import AttemptContext
 
 RETRY_DELAY_S: Final = 0.1
 RETRY_DELAY_MAX_S: Final = 30.0
@@ -69,6 +70,7 @@ class CallPublisher:
         except OwnershipLost:
             raise
         except Exception as error:  # noqa: BLE001 - the task's result is still reported
+            clear_frames([error])
             log.warning("could not report a state of task %s: %s", call.request.id, error)
 
     async def send_follow_ups(
@@ -78,7 +80,12 @@ class CallPublisher:
         if call.request.delivery_info["redelivered"]:  # an earlier run may have sent them already
             _mark_as_resent(batch)
         batch.messages += sent_events(self._app, batch.messages)
-        await self.send(call, batch, call.context, on_unsendable)
+        size = sum(len(outgoing.body) for outgoing in batch.messages)
+        call.add_unsent(size)
+        try:
+            await self.send(call, batch, call.context, on_unsendable)
+        finally:
+            call.remove_unsent(size)
 
     async def send(
         self,
@@ -102,6 +109,7 @@ class CallPublisher:
             try:
                 await self._transport.send(batch, owner=self._ownership.claim_for(call))
             except PublishRefused as error:
+                clear_frames([error])
                 destination = ", ".join(sorted({one.routing_key for one in batch.messages}))
                 log.warning(
                     "could not send a task's result or follow-up tasks to the queue %s; trying "
@@ -110,6 +118,7 @@ class CallPublisher:
                     error,
                 )
             except ClientError as error:
+                clear_frames([error])
                 culprit = batch.unsendable
                 if on_unsendable and culprit is not None and is_call(culprit):
                     batch.messages = [outgoing for outgoing in unsent if outgoing is not culprit]
@@ -124,6 +133,8 @@ class CallPublisher:
                 return
             if context is not None:
                 context.close()  # a full queue may need the task's slot to drain
+            if any(is_call(one) or _is_reply_queue_result(one) for one in batch.messages):
+                call.remove_unsent()  # one full queue must not keep all calls from starting
             wait_s = delays.next()
             await self._held_messages.hold_for(wait_s)
             waited_s += wait_s

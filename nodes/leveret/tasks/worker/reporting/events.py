@@ -19,7 +19,7 @@ from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.tasks import signals, states
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.execution.runner import TaskResult
-from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.message import CustomEvent, Request
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.time_math import utcoffset
 from leveret.tasks.support.version import version
@@ -34,9 +34,12 @@ SOFTWARE_NAME: Final = "leveret"
 BATCH_DELAY_S: Final = 0.5
 """How long a task event waits to be batched with others."""
 BATCH_EVENTS_MAX: Final = 24
+BATCH_BYTES_MAX: Final = 256 * 1024
 HEARTBEAT_INTERVAL_S: Final = 2.0
 PENDING_EVENTS_MAX: Final = 1_000
 """The maximum number of events that may wait to be sent. Further events are dropped."""
+PENDING_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Likewise for their size, which tracebacks and custom events can make large."""
 
 
 class LamportClock:
@@ -82,13 +85,15 @@ class EventSender:
         self._registry = registry
         self._heartbeat_s = 0.0
         self._pending_events: list[dict[str, Any]] = []
+        self._pending_size = 0
         self._has_pending = trio.Event()
         self._batch_full = trio.Event()
 
     def add_task_event(self, kind: str, request: Request, **fields: object) -> None:
         """Queue a task event, if events are enabled for the task."""
         if self.task_events_enabled and request.task not in self.muted_tasks:
-            self.add_event(f"task-{kind}", request, fields)
+            size = sum(len(value) for value in fields.values() if isinstance(value, str))
+            self._add_event(f"task-{kind}", request.id, fields, size)
 
     def task_received(self, request: Request) -> None:
         """Queue a `task-received` event."""
@@ -132,12 +137,22 @@ class EventSender:
             case states.REJECTED:
                 self.add_task_event("rejected", request, requeue=result.value.requeue)
 
-    def add_event(self, type_: str, request: Request, fields: Mapping[str, object]) -> None:
-        """Queue an event of any type, even if task events are off."""
-        if len(self._pending_events) < PENDING_EVENTS_MAX:
-            self._pending_events.append(self._make_event(type_, {"uuid": request.id, **fields}))
+    def add_custom_event(self, task_id: str, event: CustomEvent) -> None:
+        """Queue a task's own event, even if task events are off."""
+        self._add_event(event.type, task_id, event.fields, len(repr(event.fields)))
+
+    def _add_event(self, type_: str, task_id: str, fields: Mapping[str, object], size: int) -> None:
+        if (
+            len(self._pending_events) < PENDING_EVENTS_MAX
+            and self._pending_size < PENDING_BYTES_MAX
+        ):
+            self._pending_size += size
+            self._pending_events.append(self._make_event(type_, {"uuid": task_id, **fields}))
             self._has_pending.set()
-            if len(self._pending_events) >= BATCH_EVENTS_MAX:
+            if (
+                len(self._pending_events) >= BATCH_EVENTS_MAX
+                or self._pending_size >= BATCH_BYTES_MAX
+            ):
                 self._batch_full.set()
 
     def _make_event(self, kind: str, fields: Mapping[str, object]) -> dict[str, Any]:
@@ -195,6 +210,7 @@ class EventSender:
                 await self._batch_full.wait()
             batch = self._pending_events
             self._pending_events = []
+            self._pending_size = 0
             self._has_pending = trio.Event()
             self._batch_full = trio.Event()
             await self._send(channel, "task.multi", batch)

@@ -155,6 +155,7 @@ class TaskFinalizer:
                     call, result, plan, ending, on_success, ends_attempt=not is_rejected
                 )
             except Exception as error:
+                call.note_error(error)
                 if may_pass(error, result):
                     raise
                 request.children = children

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.client import OwnershipLost
+from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
 from leveret.tasks.exceptions import TaskRevokedError
@@ -22,7 +23,7 @@ from leveret.tasks.worker.attempts.mailbox import TakenOver
 from leveret.tasks.workflows.progress import step_reports
 
 from .call_publisher import CallPublisher
-from .events import REASON_TERMINATED
+from .events import REASON_TERMINATED, EventSender
 from .state_messages import state_messages
 
 if TYPE_CHECKING:
@@ -30,6 +31,10 @@ if TYPE_CHECKING:
 
 UNSENT_STATES_MAX: Final = 10_000
 """If a task is this many states ahead of the broker, its oldest unsent states are dropped."""
+UNSENT_STATES_BYTES_MAX: Final = 16 * 1024 * 1024
+"""Likewise for their size. The newest state always stays."""
+_lock: Final = interruptible_lock()
+"""Guards the unsent states of all attempts, so that one without states needs no lock."""
 PROGRESS_FIELDS_MAX: Final = 8
 """The maximum number of keys from `update_state` metadata to include in a progress event."""
 
@@ -50,7 +55,8 @@ class ProgressReporter:
         self._worker = worker
         self._nursery = nursery
         self._trio_token = trio_token
-        self._unsent: deque[OutgoingMessage] = deque(maxlen=UNSENT_STATES_MAX)
+        self._unsent: deque[OutgoingMessage] = deque()
+        self._unsent_size = 0
         self._sent: trio.Event | None = None
         """While states are being sent: the event that all are sent."""
         self._is_closed = False
@@ -64,7 +70,7 @@ class ProgressReporter:
         request = self._attempt.request
         self._attempt.claim.record_progress()
         if isinstance(meta, CustomEvent):
-            self._call_in_loop(self._worker.events.add_event, meta.type, request, meta.fields)
+            self._call_in_loop(self._worker.events.add_custom_event, request.id, meta)
             return
         if self._is_closed:  # the task was abandoned, and its result must stay the last state
             return
@@ -82,7 +88,7 @@ class ProgressReporter:
         if state == states.SUCCESS and not self._attempt.claim.commit(has_ended=False):
             return
         request.direct_reply_to = None  # a direct reply could overtake this state
-        self._unsent.extend(messages)
+        self._add_unsent(messages)
         self._call_in_loop(self._send_soon)
         if state != states.STARTED and self._worker.events.task_events_enabled:
             add_event = partial(
@@ -99,11 +105,18 @@ class ProgressReporter:
             TaskRevokedError(REASON_TERMINATED if is_terminated else "revoked")
         )
         with suppress(Exception):  # a serializer may raise anything; a node stores the state then
-            self._unsent += self._messages(states.REVOKED, error, is_explicit=False)
+            self._add_unsent(self._messages(states.REVOKED, error, is_explicit=False))
         self._send_soon()
         self._is_closed = True
         if self._sent is None:
             self._attempt.on_end_stored()
+
+    def detach(self) -> None:
+        """Break the reference cycle with the request. Its threads can then only send events."""
+        request = self._attempt.request
+        if request.report_state is not None:
+            events = self._worker.events
+            request.report_state = partial(_report_late, events, self._trio_token, request.id)
 
     def _messages(self, state: str, meta: object, *, is_explicit: bool) -> list[OutgoingMessage]:
         app = self._worker.app
@@ -111,6 +124,19 @@ class ProgressReporter:
         task = self._attempt.task
         stored = state_messages(app, request, task, state, meta, is_explicit=is_explicit)
         return stored + step_reports(app, request, state, meta)
+
+    def _add_unsent(self, messages: list[OutgoingMessage]) -> None:
+        unsent = self._unsent
+        with _lock:
+            size_before = self._unsent_size
+            unsent += messages
+            self._unsent_size += sum(len(outgoing.body) for outgoing in messages)
+            while len(unsent) > len(messages) and (
+                len(unsent) > UNSENT_STATES_MAX or self._unsent_size > UNSENT_STATES_BYTES_MAX
+            ):
+                self._unsent_size -= len(unsent.popleft().body)
+            if messages:
+                self._attempt.add_unsent(self._unsent_size - size_before)
 
     def _call_in_loop(self, function: Callable[..., object], *args: object) -> None:
         with suppress(trio.RunFinishedError):  # the task was abandoned
@@ -123,12 +149,17 @@ class ProgressReporter:
                 self._nursery.start_soon(self._send, self._sent)
 
     async def _send(self, sent: trio.Event) -> None:
-        while (unsent := self._unsent) and not self._attempt.is_taken_over:
-            messages = [unsent.popleft() for _ in range(len(unsent))]
+        while self._unsent and not self._attempt.is_taken_over:
+            with _lock:
+                messages = list(self._unsent)
+                size = self._unsent_size
+                self._unsent.clear()
+                self._unsent_size = 0
             try:
                 await self._publisher.send_states(self._attempt, messages)
             except OwnershipLost:
                 self._worker.tell(TakenOver(self._attempt))
+            self._attempt.remove_unsent(size)
         self._sent = None
         sent.set()
         if self._attempt.claim.is_revoked and self._is_closed:
@@ -144,6 +175,14 @@ class ProgressReporter:
         self._is_closed |= close
         if self._sent is not None:
             await self._sent.wait()
+
+
+def _report_late(
+    events: EventSender, token: trio.lowlevel.TrioToken, task_id: str, _state: str, meta: object
+) -> None:
+    if isinstance(meta, CustomEvent):
+        with suppress(trio.RunFinishedError):
+            token.run_sync_soon(events.add_custom_event, task_id, meta)
 
 
 def _summarize(meta: object) -> dict[str, Any]:

@@ -1,0 +1,17 @@
+"""Breaks the reference cycles of a call that has ended in a worker, so that it is freed at once."""
+
+from __future__ import annotations
+
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.support.frames import clear_frames
+
+
+def release_call(request: Request) -> None:
+    """Drop what refers back to a request. A function that outlives its call repeats this."""
+    if (context := request.task_context) is not None:
+        context.has_ended = True
+        if errors := context.errors:
+            context.errors = []
+            clear_frames(errors)
+    request.next_attempt = request.earlier_retries = request.final_error = None
+    request._saved_context = request._batch_outcomes = None
