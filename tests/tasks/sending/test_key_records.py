@@ -14,7 +14,7 @@ from leveret.task_protocol import locks
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.transport.unique_keys import (
-    CallPlace,
+    CallLocation,
     HeldKey,
     acquire_key,
     key_queue_name,
@@ -101,7 +101,7 @@ async def test_a_key_without_a_record_is_taken_while_it_has_a_marker(
     async with app.open() as link:
         first = await app.tasks["other"].send()
         await link.run_operation(partial(acquire_key, key=KEY, id_=first.id))
-        await link.send(marker_batch(KEY, first.id, 60_000, CallPlace("celery")))
+        await link.send(marker_batch(KEY, first.id, 60_000, CallLocation("celery")))
         assert first == await app.tasks["feed"].send("bob")
         await trio.sleep(61)
         assert first != await app.tasks["feed"].send("bob")

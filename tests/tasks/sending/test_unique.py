@@ -24,7 +24,7 @@ from leveret.tasks.exceptions import (
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.transport.unique_keys import (
     MARKER_TIMEOUT_S,
-    CallPlace,
+    CallLocation,
     acquire_key,
     key_queue_name,
     marker_batch,
@@ -37,7 +37,7 @@ from leveret.testing.tasks import worker
 from tests.support.node import slow_syncs
 from tests.support.tasks.workers import mortal_worker
 
-PLACE = CallPlace("celery")
+LOCATION = CallLocation("celery")
 
 
 def runs_of(app, *, seconds=10, **options):
@@ -215,8 +215,8 @@ async def test_a_stale_marker_is_ignored(app, leveret_worker, autojump_clock):
         await app._transports.opened.inner.run_operation(
             lambda channel: acquire_key(channel, name, second.id)
         )
-        await app._transports.opened.inner.send(marker_batch(name, first.id, 60_000, PLACE))
-        await app._transports.opened.inner.send(marker_batch(name, second.id, 60_000, PLACE))
+        await app._transports.opened.inner.send(marker_batch(name, first.id, 60_000, LOCATION))
+        await app._transports.opened.inner.send(marker_batch(name, second.id, 60_000, LOCATION))
         assert second == await app.call_async(feed.s("bob"), unique_key="bob")
 
 
@@ -228,7 +228,7 @@ async def test_a_worker_that_stalls_while_it_removes_a_marker_keeps_its_key(
         key = key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
         await transport.run_operation(lambda channel: acquire_key(channel, key, "first"))
         for _ in range(2):
-            await transport.send(marker_batch(key, "first", 60_000, PLACE))
+            await transport.send(marker_batch(key, "first", 60_000, LOCATION))
         async with transport.connection.channel() as stalled:
             await remove_late_marker(OperationChannel(stalled), key, "first", 60_000)
             assert await transport.channel.get(key) is not None

@@ -34,7 +34,7 @@ from leveret.tasks.transport.unique_keys import (
     KEY_IDLE_EXPIRY_MS,
     KEY_TTL_HEADER,
     KEY_TTL_MAX_S,
-    CallPlace,
+    CallLocation,
     HeldKey,
     KeyHolder,
     check_key_option,
@@ -80,19 +80,19 @@ class UniqueKey:
 
     async def take(self, channel: OperationChannel, call: OutgoingMessage) -> HeldKey | KeyHolder:
         """Take the key for a call that is about to be sent, or return the call that holds it."""
-        claimant = KeyCall(self.task_id, *_place_of(call))
+        claimant = KeyCall(self.task_id, *_location_of(call))
         return await take_key(channel, TakeKey(self.name, claimant, self.ttl_ms))
 
     def sent_marker_batch(self, call: OutgoingMessage, held: HeldKey) -> OutgoingBatch | None:
         """Return the marker that records that `call` has been sent, if the key needs one."""
         if held.recorded_ms >= self.ttl_ms:
             return None
-        return marker_batch(self.name, self.task_id, self.ttl_ms, _place_of(call))
+        return marker_batch(self.name, self.task_id, self.ttl_ms, _location_of(call))
 
 
-def _place_of(call: OutgoingMessage) -> CallPlace:
+def _location_of(call: OutgoingMessage) -> CallLocation:
     queue = ANY_QUEUE if call.exchange else call.routing_key
-    return CallPlace(queue, str((call.properties.headers or {}).get(GROUP_HEADER, "")))
+    return CallLocation(queue, str((call.properties.headers or {}).get(GROUP_HEADER, "")))
 
 
 def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult) -> AnyResult:

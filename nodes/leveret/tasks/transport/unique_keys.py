@@ -53,7 +53,7 @@ ANY_QUEUE: Final = ""
 """Stands for the queue of a call that an exchange routes."""
 
 
-class CallPlace(NamedTuple):
+class CallLocation(NamedTuple):
     """The queue in which a call waits, and its message group, if it has one."""
 
     queue: str
@@ -63,13 +63,13 @@ class CallPlace(NamedTuple):
 class KeyHolder(NamedTuple):
     """The task that holds a key.
 
-    place: None for the key of a limit, which no call holds.
+    location: None for the key of a limit, which no call holds.
     has_result: False if a duplicate can't take its result, and so must be sent. That applies to a
         workflow's step, and to a function that runs on after its call has ended.
     """
 
     id: str
-    place: CallPlace | None = None
+    location: CallLocation | None = None
     has_result: bool = True
 
 
@@ -93,7 +93,7 @@ async def take_key(channel: OperationChannel, request: TakeKey) -> HeldKey | Key
         if reply.status == "held":
             return HeldKey(reply.recorded_ms)
         if (call := reply.holder) is not None:
-            return KeyHolder(call.task_id, CallPlace(call.queue, call.group), call.has_result)
+            return KeyHolder(call.task_id, CallLocation(call.queue, call.group), call.has_result)
         if reply.status == "sending":
             await channel.sleep(MARKER_POLL_INTERVAL_S)
         elif (holder := await markers.find_holder()) is not None:
@@ -160,19 +160,21 @@ class _MarkerReader:
 
 def _read_marker(marker: Properties) -> KeyHolder:
     headers = marker.headers or {}
-    place = None
+    location = None
     if locks.QUEUE_HEADER in headers:
-        place = CallPlace(str(headers[locks.QUEUE_HEADER]), str(headers.get(locks.GROUP_HEADER)))
-    return KeyHolder(str(marker.correlation_id), place, locks.NO_RESULT_HEADER not in headers)
+        location = CallLocation(
+            str(headers[locks.QUEUE_HEADER]), str(headers.get(locks.GROUP_HEADER))
+        )
+    return KeyHolder(str(marker.correlation_id), location, locks.NO_RESULT_HEADER not in headers)
 
 
 async def _check_holder(
     channel: OperationChannel, key: str, holder: KeyHolder, idle_ms: int
 ) -> str:
     """Return the status of `CheckedKey`. A broker without that request only compares the holder."""
-    if holder.place is not None and channel.capabilities.is_leveret:
+    if holder.location is not None and channel.capabilities.is_leveret:
         with suppress(PreconditionFailed):  # the cluster is being upgraded
-            question = CheckKey(key, holder.id, holder.place.queue)
+            question = CheckKey(key, holder.id, holder.location.queue)
             return (await channel.request(question, CheckedKey)).status
     try:
         is_holder = await declare_key_queue(channel, key, holder.id, idle_ms, check_only=True)
@@ -241,10 +243,10 @@ async def declare_key_queue(
 
 
 def marker_batch(
-    key: str, id_: str, ttl_ms: int, place: CallPlace, *, has_result: bool = True
+    key: str, id_: str, ttl_ms: int, location: CallLocation, *, has_result: bool = True
 ) -> OutgoingBatch:
     """Return the marker message, which records that a key's task has been sent, and where."""
-    properties = locks.marker_properties(id_, ttl_ms, *place, has_result=has_result)
+    properties = locks.marker_properties(id_, ttl_ms, *location, has_result=has_result)
     return OutgoingBatch([OutgoingMessage("", key, properties, b"")])
 
 

@@ -37,7 +37,7 @@ from leveret.tasks.transport.unique_keys import (
     KEY_HEADER,
     KEY_TTL_HEADER,
     KEY_TTL_MAX_S,
-    CallPlace,
+    CallLocation,
     HeldKey,
     KeyHolder,
     marker_batch,
@@ -186,7 +186,7 @@ class UniqueKeyManager:
         if isinstance(holder, HeldKey):
             return holder
         is_ordered = bool(retry_headers(request))
-        if is_ordered and holder.place == _place_of(request) and holder.has_result:
+        if is_ordered and holder.location == _location_of(request) and holder.has_result:
             return None  # the holder waits behind this call
         log.info(
             "task %s is waiting for task %s, which has the same unique key", request.id, holder.id
@@ -219,7 +219,7 @@ class UniqueKeyManager:
                     await line.freed.wait()
 
     async def _try_key(self, line: _Line, key: str, request: Request) -> HeldKey | KeyHolder:
-        call = KeyCall(request.id, *_place_of(request), has_result=not is_step(request))
+        call = KeyCall(request.id, *_location_of(request), has_result=not is_step(request))
         question = TakeKey(key, call, _key_ttl_ms(request), is_sent=True)
         async with line.asking:
             return await self._transport.run_operation(partial(take_key, request=question))
@@ -277,11 +277,13 @@ class UniqueKeyManager:
         # Without the header, no retry or replacement touches the key, which a newer call may hold.
         del request.headers[KEY_HEADER]
 
-    async def _mark(self, call: ReceivedCall, ttl_ms: int, place: CallPlace | None = None) -> None:
+    async def _mark(
+        self, call: ReceivedCall, ttl_ms: int, location: CallLocation | None = None
+    ) -> None:
         request = call.request
         key = str(request.headers[KEY_HEADER])
-        place = place or _place_of(request)
-        marker = marker_batch(key, request.id, ttl_ms, place, has_result=not is_step(request))
+        location = location or _location_of(request)
+        marker = marker_batch(key, request.id, ttl_ms, location, has_result=not is_step(request))
         await self._transport.send(marker, owner=self._ownership.claim_for(call))
 
     async def _renew_periodically(
@@ -330,7 +332,7 @@ class UniqueKeyManager:
         try:
             if may_move:  # the present markers name the present queue
                 await self._remove_markers(call)
-            await self._mark(call, ttl_ms, CallPlace(ANY_QUEUE) if may_move else None)
+            await self._mark(call, ttl_ms, CallLocation(ANY_QUEUE) if may_move else None)
         except ClientError as error:
             log.info(
                 "a duplicate of task %s might run, because the worker could not renew the "
@@ -382,8 +384,8 @@ class UniqueKeyManager:
         self._wake_line(key)
 
     async def _mark_without_result(self, request: Request, key: str) -> None:
-        place = _place_of(request)
-        marker = marker_batch(key, request.id, RENEWED_KEY_TTL_MS, place, has_result=False)
+        location = _location_of(request)
+        marker = marker_batch(key, request.id, RENEWED_KEY_TTL_MS, location, has_result=False)
         with suppress(ClientError):
             await self._transport.send(marker)
 
@@ -392,8 +394,8 @@ class UniqueKeyManager:
             line.freed.set()
 
 
-def _place_of(request: Request) -> CallPlace:
-    return CallPlace(request.delivery_info["queue"], str(request.headers.get(GROUP_HEADER, "")))
+def _location_of(request: Request) -> CallLocation:
+    return CallLocation(request.delivery_info["queue"], str(request.headers.get(GROUP_HEADER, "")))
 
 
 def _key_ttl_ms(request: Request) -> int:
