@@ -15,7 +15,7 @@ import trio
 
 from leveret.client.loops import current_loop
 from leveret.client.lowlevel import encode_header
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 from leveret.tasks.exceptions import PipelineError
 from leveret.tasks.protocol.batch import is_call
 from leveret.tasks.protocol.deadlines import NO_DEADLINE
