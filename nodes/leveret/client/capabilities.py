@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from leveret.extensions.pauses import PAUSES_PROPERTY
 from leveret.extensions.revocations import REVOCATIONS_PROPERTY
 from leveret.extensions.waiting_calls import KEY_RECORDS_PROPERTY
 
@@ -23,6 +24,7 @@ class Capabilities:
     is_leveret: bool = False
     """Whether the broker has Leveret's extensions."""
     direct_reply_to: bool = False
+    consumer_pauses: bool = False
     key_records: bool = False
     """Whether the broker takes a unique key in one request. It needs the newest data format."""
 
@@ -50,6 +52,7 @@ def read_capabilities(server_properties: Mapping[str, object]) -> Capabilities:
     return Capabilities(
         is_leveret,
         direct_reply_to=announced.get("direct_reply_to") is True,
+        consumer_pauses=server_properties.get(PAUSES_PROPERTY) is True,
         key_records=server_properties.get(KEY_RECORDS_PROPERTY) is True,
     )
 

@@ -10,10 +10,11 @@ from typing import Final
 
 import msgspec
 
-from . import key_watches, resumption, revocations, run_states, waiting_calls
+from . import key_watches, pauses, resumption, revocations, run_states, waiting_calls
 
 Request = (
     key_watches.Watch
+    | pauses.SetPause
     | resumption.Request
     | revocations.Request
     | run_states.GetRunState
@@ -21,6 +22,7 @@ Request = (
 )
 Reply = (
     key_watches.Watching
+    | pauses.PauseSet
     | resumption.Reply
     | revocations.Reply
     | run_states.RunState

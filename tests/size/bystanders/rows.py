@@ -15,6 +15,7 @@ from leveret.broker.channels.operations import consumers, owners
 from leveret.broker.settings.table import ARGUMENTS as QUEUE_ARGUMENTS
 from leveret.extensions import (
     key_watches,
+    pauses,
     requests,
     resumption,
     revocations,
@@ -216,6 +217,7 @@ _REQUESTS = {
         resumption.Resume(QUEUE, "r", 2), resumption.Announce(QUEUE, "s", 1, bytes(8))
     ),
     "check-shared": _reads(_request(resumption.CheckShared(QUEUE))),
+    "set-pause": _amqp(_request(pauses.SetPause("c", is_paused=True)), _SESSION),
     "extend": _amqp(_request(resumption.Extend(QUEUE, "s"))),
     "abandon": _amqp(_request(resumption.Abandon(QUEUE, "s")), _SESSION),
     "revoke": _second(_REVOKE, revocations.Revoke(["call"])),

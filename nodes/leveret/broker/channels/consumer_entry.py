@@ -34,6 +34,8 @@ class ConsumerEntry(msgspec.Struct, eq=False):
     """The header in which the consumer wants each message's position, if it does."""
     grant: Grant | None = None
     """Set if the consumer has become its queue's owner."""
+    is_paused: bool = False
+    """Whether the client has asked for no deliveries for now."""
     is_ready: bool = False
     """Whether consume-ok has been written."""
     buffered: list[Deliver] = msgspec.field(default_factory=list)

@@ -118,15 +118,13 @@ class DeliveryHandler:
         # Flush first, or the new leader would think that no consumer holds these messages.
         self.flush_buffered()
         ack_handler.flush_acks()
-        if (
-            self._find_entry(uid, consumer) is None
-            and consumer not in ack_handler.cancelled_consumers
-        ):
+        entry = self._find_entry(uid, consumer)
+        if entry is None and consumer not in ack_handler.cancelled_consumers:
             return  # The consumer was removed, and its `Detach` has already been sent.
         held = consumer.unacked_sequences()
         attach_without_waiting(self._connection, uid, consumer, held, is_unasked=is_unasked)
         shared_prefetch = ack_handler.shared_prefetch
-        if shared_prefetch is not None and shared_prefetch.is_paused(consumer):
+        if (entry and entry.is_paused) or (shared_prefetch and shared_prefetch.is_paused(consumer)):
             send_to_queue(
                 self._connection,
                 uid,

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from leveret.amqp.owners import OWNERS_PROPERTY
 from leveret.amqp.system_queues import SYSTEM_QUEUES_PROPERTY
 from leveret.extensions import key_watches
+from leveret.extensions.pauses import PAUSES_PROPERTY
 from leveret.extensions.resumption import RESUMABLE_PROPERTY
 from leveret.extensions.revocations import REVOCATIONS_PROPERTY
 from leveret.extensions.run_states import RUN_STATES_PROPERTY
@@ -105,6 +106,7 @@ class ServerInfo:
             key_watches.SERVER_PROPERTY: True,
             KEY_RECORDS_PROPERTY: self._data_format() >= Format.KEY_RECORDS,
             OWNERS_PROPERTY: True,
+            PAUSES_PROPERTY: True,
             RESUMABLE_PROPERTY: True,
             RUN_STATES_PROPERTY: True,
             REVOCATIONS_PROPERTY: True,

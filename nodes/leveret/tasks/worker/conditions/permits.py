@@ -38,7 +38,6 @@ from leveret.client import (
     NotFound,
     Properties,
     TransactionLost,
-    lowlevel,
 )
 from leveret.client.capabilities import Capabilities
 from leveret.task_protocol import clock
@@ -72,6 +71,7 @@ from leveret.tasks.worker.attempts.decisions import RequeueMessage
 from leveret.tasks.worker.pools import abandoned
 from leveret.tasks.worker.reporting.events import REASON_EXPIRED
 
+from .permit_consumers import PermitConsumers
 from .start import Proceed, Start
 from .wait_list import WaitList
 
@@ -128,7 +128,6 @@ class HeldPermit(NamedTuple):
 
     pool: PermitPool
     channel: Channel
-    deliveries: Deliveries
     token: Message
     cleanup: AsyncExitStack
 
@@ -247,7 +246,7 @@ class ClusterLimiter:
         nursery: trio.Nursery,
         journal: CrashJournal | None,
     ) -> None:
-        self._journal = journal
+        self._consumers = PermitConsumers(transport, nursery, journal)
         self._worker = worker
         self._transport = transport
         self._nursery = nursery
@@ -427,22 +426,18 @@ class ClusterLimiter:
             while True:
                 await permit.wait_for_free_slot()
                 queue = await self._permit_queue(pool)
-                # Use a separate channel, so that errors on others don't release the permit.
-                channel = self._transport.connection.channel(transactional=bool(pool.period_s))
                 async with AsyncExitStack() as stack:
-                    await stack.enter_async_context(channel)
-                    deliveries = channel.consume(queue, prefetch=1, resumable=not pool.period_s)
+                    lending = self._consumers.lend(queue, is_rate=bool(pool.period_s))
+                    consumer = await stack.enter_async_context(lending)
                     try:
-                        token = await self._next_token(pool, deliveries, report)
+                        token = await self._next_token(pool, consumer.deliveries, report)
                     except NotFound:
                         await self._reset_pool(pool)
                         continue
+                    self._consumers.on_token(consumer, token)
                     if permit.try_take_slot():
-                        if self._journal is not None and token.is_resumable:
-                            session = lowlevel.delivery_claim(token).session
-                            stack.enter_context(self._journal.holding_permit(queue, session))
                         cleanup = permit.cleanup.push_async_exit(stack.pop_all())
-                        permit.held.append(HeldPermit(pool, channel, deliveries, token, cleanup))
+                        permit.held.append(HeldPermit(pool, consumer.channel, token, cleanup))
                         return
 
     async def _acquire_rate_permit(

@@ -1,0 +1,23 @@
+"""The request that stops a consumer's deliveries for a while. Unlike a cancel, it stores nothing.
+
+Spec: docs/reference/amqp.md, "Pausing a consumer".
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+PAUSES_PROPERTY: Final = "consumer_pauses"
+
+
+class SetPause(msgspec.Struct, tag="set-pause"):
+    """Stops or continues the deliveries to a consumer of this channel."""
+
+    consumer_tag: str
+    is_paused: bool
+
+
+class PauseSet(msgspec.Struct, tag="pause-set"):
+    """The reply to `SetPause`. Deliveries that were on their way may follow it."""
