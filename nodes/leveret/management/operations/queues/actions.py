@@ -26,6 +26,7 @@ from leveret.broker.queues.actions.operator_actions import (
     LeaderBusy,
     SetPaused,
 )
+from leveret.broker.queues.actions.peek import ListDelayed
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import QueueAccess, check_tag
 from leveret.management.operations.context import NodeContext
@@ -34,6 +35,11 @@ from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
 from leveret.management.operations.table import current_principal
+from leveret.management.task_services.revocations.deleted_calls import (
+    DeletedCall,
+    end_calls,
+    read_calls,
+)
 from leveret.node.definitions.json_tables import arguments_as_json
 from leveret.node.plurals import Count, were
 
@@ -150,7 +156,7 @@ async def cancel_delayed(
     """Delete delayed messages of QUEUE before they are due.
 
     Give the SEQUENCE from list_delayed, or --all. The messages are neither delivered nor dead-
-    lettered.
+    lettered. A task's call ends as REVOKED.
 
     Examples:
       leveret ctl cancel_delayed reminders 17
@@ -160,6 +166,7 @@ async def cancel_delayed(
     total = 0
     while True:
         done = await call_queue_leader(context, found, cancel_local_delayed, sequence=sequence)
+        await end_calls(context, found, done.calls)
         total += done.messages
         if done.messages < CANCEL_MESSAGES_MAX:
             break
@@ -202,16 +209,40 @@ def _cancel_delayed_command(
     )
 
 
+class Deletion(msgspec.Struct, frozen=True):
+    """What a queue's leader has deleted."""
+
+    messages: int
+    calls: list[DeletedCall] = []
+
+
 @operation(name="node cancel_delayed")
-async def cancel_local_delayed(
-    context: NodeContext, uid: int, sequence: int | None
-) -> DeletedCount:
+async def cancel_local_delayed(context: NodeContext, uid: int, sequence: int | None) -> Deletion:
     """Delete delayed messages of a queue that this node leads."""
+    if sequence is not None:
+        return await _delete(context, uid, [sequence], CancelDelayed(sequence))
+    count = 0
+    calls: list[DeletedCall] = []
+    # Some messages may fall due while their headers are read. Others then take their places.
+    while wanted := CANCEL_MESSAGES_MAX - count:
+        listed = await run_as_leader(context, uid, ListDelayed(wanted))
+        done = await _delete(context, uid, listed, CancelDelayed(None, among=set(listed)))
+        count += done.messages
+        calls += done.calls
+        if len(listed) < wanted:
+            break
+    return Deletion(count, calls)
+
+
+async def _delete(
+    context: NodeContext, uid: int, sequences: list[int], action: CancelDelayed | DiscardMessages
+) -> Deletion:
+    calls = await read_calls(context, uid, sequences)
     try:
-        count = await run_as_leader(context, uid, CancelDelayed(sequence))
+        count = await run_as_leader(context, uid, action)
     except LeaderBusy:
         raise queue_busy_error() from None
-    return DeletedCount(messages=count)
+    return Deletion(count, [calls[sequence] for sequence in action.chosen if sequence in calls])
 
 
 @operation(access=QueueAccess(queue="read"), http="POST /api/queues/{vhost}/{queue}/discard")
@@ -221,18 +252,15 @@ async def discard_messages(
     """Delete messages by their sequence numbers. To find these numbers, use `peek`."""
     _check_selection_size(sequences)
     found = await find_queue(context, vhost, queue)
-    return await call_queue_leader(context, found, discard_local_messages, sequences=sequences)
+    done = await call_queue_leader(context, found, discard_local_messages, sequences=sequences)
+    await end_calls(context, found, done.calls)
+    return DeletedCount(messages=done.messages)
 
 
 @operation(name="node discard_messages")
-async def discard_local_messages(
-    context: NodeContext, uid: int, sequences: list[int]
-) -> DeletedCount:
+async def discard_local_messages(context: NodeContext, uid: int, sequences: list[int]) -> Deletion:
     """Delete messages of a queue that this node leads."""
-    try:
-        return DeletedCount(messages=await run_as_leader(context, uid, DiscardMessages(sequences)))
-    except LeaderBusy:
-        raise queue_busy_error() from None
+    return await _delete(context, uid, sequences, DiscardMessages(sequences))
 
 
 def check_may_move(source: Queue, target: Queue) -> None:
