@@ -7,6 +7,7 @@ from datetime import timedelta
 from uuid import uuid4
 
 import pytest
+import trio
 
 from leveret.client import Properties
 from leveret.client.blocking import connect
@@ -104,6 +105,44 @@ def test_each_call_replaces_the_result_of_the_one_before(bill, reader, way, id_)
         for app in bill.app, reader:
             value = app.AsyncResult(id_).get(WITHIN_S, propagate=False)
             assert isinstance(value, ValueError) if amount is None else amount == value
+
+
+@pytest.mark.parametrize("way", ["option", "task", "await", "group"])
+def test_a_call_that_ignores_its_result_hides_the_earlier_one(bill, reader, way):
+    assert 10 == bill.apply_async((10,), task_id="invoice").get(WITHIN_S)
+    assert 10 == reader.AsyncResult("invoice").get(WITHIN_S)
+    call = bill.s(20).set(task_id="invoice")
+    if way == "task":
+        bill.ignore_result = True
+    else:
+        call.set(ignore_result=True)
+
+    if way == "await":
+        asyncio.run(call.send())
+    else:
+        (group(call, bill.s(0)) if way == "group" else call).apply_async()
+
+    assert ["PENDING"] * 2 == [app.AsyncResult("invoice").state for app in (bill.app, reader)]
+
+
+async def test_a_periodic_task_uses_the_id_among_its_options(app, leveret_broker, autojump_clock):
+    ticks = []
+
+    @app.task(name="tick")
+    async def tick():
+        ticks.append(len(ticks) + 1)
+        await trio.sleep(4)
+        return ticks[-1]
+
+    app.conf.beat_schedule = {
+        "each": {"task": "tick", "schedule": 10.0, "options": {"task_id": "nightly"}}
+    }
+    async with worker(app, leveret_broker.url, beat=True):
+        for number in 1, 2, 3:
+            while len(ticks) < number:  # noqa: ASYNC110 - the clock is virtual
+                await trio.sleep(0.5)
+            with trio.fail_after(6):
+                assert number == await app.AsyncResult("nightly")
 
 
 def test_the_earlier_result_is_gone_while_the_new_call_waits(bill, reader):

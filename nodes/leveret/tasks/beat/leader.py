@@ -28,10 +28,10 @@ from leveret.client import ClientError, lowlevel
 from leveret.client.errors import is_permanent
 from leveret.common.backoff import Backoff
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.ids import id_text, new_id
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
 from leveret.task_protocol.periodic import PeriodicStatus
-from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
 from leveret.tasks import signals, states
 from leveret.tasks.app.dynamic_schedule import (
     decode_schedule_message,
@@ -55,6 +55,7 @@ from leveret.tasks.schedules import (
 from leveret.tasks.sending import unique
 from leveret.tasks.sending.destinations import Capture
 from leveret.tasks.sending.message_builder import after_publish_notifier, sent_events
+from leveret.tasks.sending.own_ids import CallStart, numbers_in
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support.async_bridge import run_in_thread
 from leveret.tasks.transport import unique_keys
@@ -640,12 +641,15 @@ class Beat:
         sequence = int(due.timestamp() * 1000)
         # A tick that this scheduler sends again keeps its ID, and so its unique key.
         id_ = str(uuid5(self._secret, f"{entry.name}/{sequence}"))
+        own_id = entry.options.get("task_id")
         call = Signature(
             entry.task,
             evaluate_lazy_arguments(entry.args),
             evaluate_lazy_arguments(entry.kwargs),
-            {**entry.options, "task_id": id_},
+            {**entry.options, "task_id": id_text(own_id) if own_id else id_},
         )
+        if own_id:  # All schedulers give a tick the same number.
+            call.options[CALL_NUMBER_HEADER] = sequence * 1000
         if registered_task := self.app.tasks.find(entry.task):
             call.options.setdefault("ignore_result", registered_task.ignores_result(self.app.conf))
         if self.app.has_results and self.app._results.reply_to() == RESULT_STREAM:
@@ -663,6 +667,11 @@ class Beat:
             key = unique.key_to_acquire(self.app, batch, call)
         marker = None
         if key is not None:
+            if own_id:
+                raise ImproperlyConfigured(
+                    "a unique task can't tell its ticks apart if they have one ID. Remove task_id "
+                    "from the entry's options"
+                )
             found = await transport.run_operation(partial(key.take, call=batch.messages[-1]))
             if isinstance(found, unique_keys.KeyHolder):
                 log.info(
@@ -673,6 +682,8 @@ class Beat:
                 )
                 return
             marker = key.sent_marker_batch(batch.messages[-1], found)
+        if own_id and self.app.has_results:
+            await CallStart(self.app, numbers_in(batch), is_committed=True).announce_async()
         publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
         notify_published = after_publish_notifier(batch)
         events = OutgoingBatch(sent_events(self.app, batch.messages))

@@ -58,7 +58,9 @@ def plan_call(
     reply_to = None if call.options.get("ignore_result") else destination.reply_to(app, call)
     may_have_own_id = "task_id" in call.options or call.subtask_type is not None
     has_callbacks = "link" in call.options or "link_error" in call.options
-    may_reuse_id = reply_to and destination.starts_calls and (may_have_own_id or has_callbacks)
+    may_reuse_id = (
+        destination.starts_calls and (may_have_own_id or has_callbacks) and app.has_results
+    )
     parent = destination.parent()
     batch = OutgoingBatch()
     result: AnyResult | None

@@ -62,7 +62,7 @@ def number_calls(app: App, call: Signature) -> dict[str, int]:
     for task in _tasks_with_callbacks(app, call):
         options = task.options
         id_ = options.get("task_id")
-        if not isinstance(id_, str) or options.get("ignore_result") or task.task in app.workflows:
+        if not isinstance(id_, str) or task.task in app.workflows:
             continue
         is_generated_here = is_own_id(id_)
         if is_generated_here and not _may_have_ended(app, id_):
@@ -165,6 +165,7 @@ class CallStart:
 
     async def announce_async(self) -> None:
         """Like `announce`, for trio and asyncio."""
+        await self._app._results.prepare_reply_to()
         if self._app._results.reply_to() == RESULT_STREAM:
             transport = self._app._transports.for_loop()
             if self._late_result_wait_s():
