@@ -35,7 +35,7 @@ MANUAL = [
 ]
 TOLD_APART_BY_TYPE = {
     "leveret.tasks.GroupResult.restore: backend has taken the place of app",
-    "leveret.tasks.app.control.Control.ping: destination has taken the place of timeout",
+    "leveret.tasks.control.Control.ping: destination has taken the place of timeout",
 }
 """These take either argument in that place."""
 EITHER = "POSITIONAL_OR_KEYWORD"

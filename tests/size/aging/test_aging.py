@@ -8,8 +8,8 @@ import pytest
 from leveret import client, tasks
 from leveret.client import blocking
 from leveret.tasks import workflows
-from leveret.tasks.app.control import Control, Inspect
 from leveret.tasks.app.dynamic_schedule import DynamicSchedule
+from leveret.tasks.control import Control, Inspect
 from tests.size.aging.finder import leftovers
 from tests.size.aging.installation import LISTED, SCENARIOS
 from tests.size.aging.unrepeated import UNREPEATED

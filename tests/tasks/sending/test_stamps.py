@@ -7,7 +7,7 @@ from leveret.client import Properties, connect
 from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
 from leveret.task_protocol.revocations import STAMPS_HEADER
 from leveret.tasks import chain, chord, group
-from leveret.tasks.app.control import stamps_of
+from leveret.tasks.control import stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured, TaskRevokedError
 from leveret.tasks.sending.signature import signature
 from leveret.tasks.stamps import StampingVisitor

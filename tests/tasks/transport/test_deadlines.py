@@ -16,8 +16,7 @@ import pytest
 
 from leveret.client import TimedOut
 from leveret.client.blocking import waits
-from leveret.tasks import App, ResultSet
-from leveret.tasks.app import control
+from leveret.tasks import App, ResultSet, control
 from leveret.tasks.protocol import deadlines
 from leveret.tasks.protocol.deadlines import BrokerTimeout, Deadline
 from leveret.tasks.results.reader import Results

@@ -22,8 +22,8 @@ from leveret.cli.tasks.app import (
 from leveret.cli.tasks.options import app_option, split_names
 from leveret.node.plurals import Count
 from leveret.tasks import App
-from leveret.tasks.app.control import flatten_reply
 from leveret.tasks.config import dialects
+from leveret.tasks.control import flatten_reply
 from leveret.tasks.worker.control import COMMANDS, CUSTOM_COMMANDS
 
 T = TypeVar("T")

@@ -40,6 +40,7 @@ from leveret.tasks.config.configuration import Configuration, config_module_from
 from leveret.tasks.config.limits import Limit, read_shared_limits
 from leveret.tasks.config.task_options import warn_about_dropped_options, warn_about_options
 from leveret.tasks.config.timezones import app_timezone
+from leveret.tasks.control import Control
 from leveret.tasks.exceptions import NotRegistered
 from leveret.tasks.execution import eager
 from leveret.tasks.execution.builtin_tasks import BUILTIN_TASKS
@@ -68,7 +69,6 @@ from leveret.tasks.workflows import Flow, Workflow
 from leveret.tasks.workflows.options import Duration
 
 from .backend import Backend
-from .control import Control
 from .dynamic_schedule import DynamicSchedule
 from .log import Logging
 from .task import (

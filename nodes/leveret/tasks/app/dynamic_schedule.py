@@ -18,6 +18,7 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import SCHEDULE_QUEUE_PREFIX
 from leveret.tasks.config.timezones import app_timezone
+from leveret.tasks.control import accepted
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.routing import Queue
@@ -27,8 +28,6 @@ from leveret.tasks.schedules import as_schedule, to_wire
 from leveret.tasks.sending.checks import check_call
 from leveret.tasks.sending.message_builder import build_message
 from leveret.tasks.sending.signature import Signature
-
-from .control import accepted
 
 if TYPE_CHECKING:
     from leveret.tasks import App

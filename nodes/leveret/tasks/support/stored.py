@@ -10,7 +10,6 @@ from typing import Final
 _RECORDED_NAMES: Final = {
     "leveret.tasks.app.backend": "leveret.tasks.backends.base",
     "leveret.tasks.app.bulk": "leveret.tasks.bulk",
-    "leveret.tasks.app.control": "leveret.tasks.control",
     "leveret.tasks.app.dynamic_schedule": "leveret.tasks.calls.dynamic_schedule",
     "leveret.tasks.app.task": "leveret.tasks.task",
     "leveret.tasks.execution.context": "leveret.tasks.runtime.context",

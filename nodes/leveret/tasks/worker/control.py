@@ -28,7 +28,7 @@ from leveret.client import Channel, Message
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.revocations import STORED
-from leveret.tasks.app.control import accepted, stamps_of
+from leveret.tasks.control import accepted, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.routing import Exchange

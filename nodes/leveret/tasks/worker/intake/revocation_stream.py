@@ -16,7 +16,7 @@ from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
 from leveret.task_protocol.results import FILTER_VALUE_HEADER
 from leveret.task_protocol.revocations import SIGNAL_HEADER, STAMPS_HEADER, STORED
-from leveret.tasks.app.control import stamps_of
+from leveret.tasks.control import stamps_of
 from leveret.tasks.worker.attempts.mailbox import RevocationRead, WorkerMailbox
 from leveret.tasks.worker.attempts.poison_tasks import SUSPECTS_HEADER
 from leveret.tasks.worker.attempts.request_tracker import parse_signal
