@@ -18,7 +18,7 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.leaders import run_as_leader
 from leveret.task_protocol import states
-from leveret.task_protocol.histories.records import is_history_queue
+from leveret.task_protocol.histories.names import is_history_queue
 
 from .confirmation import read_states
 from .store import RevocationStore
