@@ -283,7 +283,7 @@ def test_after_a_failure_nothing_is_sent_and_nothing_hangs(farm, feed):
     members = group(feed.s(2), feed.s(3)).delay()
     body = chord([feed.s(4)])(feed.s())
     run = farm.workflows["harvest"].start("wheat")
-    for request in (block.flush, lambda: feed.delay(5), steps.get, run.result):
+    for request in (block.flush, lambda: feed.delay(5), refused.ready, steps.get, run.result):
         with pytest.raises(PipelineError):
             request()
     with pytest.raises(PipelineError) as raised:

@@ -233,6 +233,7 @@ class Results:
         is_poll: the state's `history` may be incomplete.
         """
         task_id = id_text(task_id)
+        self.cache.check_sent(task_id)
         may_have_row = self.tables and not self.cache.has_final_state(task_id)
         if may_have_row and (row := self._current_row(task_id)) is not None:
             return row  # not cached: the row may be edited or deleted
