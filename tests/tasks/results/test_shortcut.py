@@ -13,7 +13,7 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import App, group, states
-from leveret.tasks.protocol.batch import OutgoingMessage
+from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.results import direct_reply
 from leveret.tasks.results.queue import DIRECT_REPLY_QUEUE
 from leveret.tasks.worker.reporting import direct_reply as answers
@@ -101,6 +101,20 @@ async def test_a_result_comes_though_nobody_is_at_the_address_for_it(
     monkeypatch.setattr(direct_reply.DirectReplyReceiver, "attach_address", offer)
     async with leveret_worker(app):
         assert 4 == await (await add.send(2, 2))
+
+
+def test_a_connection_takes_its_address_from_its_own_probe_only():
+    first, second = (direct_reply.DirectReplyReceiver(lambda _: None) for _ in range(2))
+    for address, sender in (("first", first), ("second", second)):
+        properties = Properties(reply_to=address)  # as the node has filled it in
+        probe = SimpleNamespace(body=b"", headers=sender.probe().headers, properties=properties)
+        first.on_message(probe)
+        second.on_message(probe)
+
+    for address, receiver in (("first", first), ("second", second)):
+        properties = Properties(reply_to=RESULT_STREAM, headers={})
+        receiver.attach_address(OutgoingBatch([OutgoingMessage("", "celery", properties, b"")]), 0)
+        assert {"x-answer-to": address} == properties.headers
 
 
 async def test_the_thread_of_a_function_tells_its_result(app, told, leveret_blocking_broker):

@@ -13,14 +13,16 @@ from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from typing import Final
+from uuid import uuid4
 
+from leveret.client import Properties
 from leveret.client.core.message import BaseMessage
 from leveret.task_protocol.ids import apparent_age_s
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.message import DIRECT_REPLY_HEADER
 
-from .queue import DELETE_HEADER
+from .queue import DELETE_HEADER, PROBE_HEADER, probe_properties
 
 log = logging.getLogger("leveret.tasks.link")
 
@@ -57,17 +59,22 @@ class DirectReplyReceiver:
 
     def __init__(self, on_result: Callable[[BaseMessage], None]) -> None:
         self._on_result = on_result
+        self._probe_id = uuid4().hex
         self._address = ""
         self._recoveries = 0
         self._pending_confirms: dict[str | None, Future[None]] = {}
         """The futures of publisher confirms that haven't arrived yet, by task ID."""
+
+    def probe(self) -> Properties:
+        """Return the properties of a probe for this receiver."""
+        return probe_properties(self._probe_id)
 
     def on_message(self, message: BaseMessage) -> None:
         """Pass a result or a tombstone to `on_result`, or read the reply address from a probe."""
         try:
             if message.body or DELETE_HEADER in message.headers:
                 self._on_result(message)
-            else:
+            elif message.headers.get(PROBE_HEADER) == self._probe_id:
                 self._address = message.properties.reply_to or ""
         except Exception:
             log.exception(

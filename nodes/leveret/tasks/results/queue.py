@@ -24,6 +24,8 @@ from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.routing import Queue
 
+PROBE_HEADER: Final = "x-leveret-probe"
+"""Tells the probes of a process's connections apart. Each connection receives them all."""
 DIRECT_REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
 """The pseudo-queue of direct replies."""
 REPLY_QUEUE_EXPIRY_MS: Final = 600_000
@@ -76,14 +78,15 @@ def stream_queue(name: str, retention_s: float | None) -> Queue:
     return Queue(name, queue_arguments={"x-queue-type": "stream", **max_age, **mark})
 
 
-def probe_properties() -> Properties:
+def probe_properties(probe_id: str) -> Properties:
     """Return the properties of a probe: an empty stream message from this process to itself.
 
     After an outage, a consumer resumes after its last message. Without any message, it would start
     at the end again and miss the results sent in between. The node also writes the direct-reply
     address into the probe, so the publishing channel must consume `DIRECT_REPLY_QUEUE`.
     """
-    return Properties(headers={FILTER_VALUE_HEADER: process_tag()}, reply_to=DIRECT_REPLY_QUEUE)
+    headers = {FILTER_VALUE_HEADER: process_tag(), PROBE_HEADER: probe_id}
+    return Properties(headers=headers, reply_to=DIRECT_REPLY_QUEUE)
 
 
 def filter_arguments(*values: str) -> dict[str, Any]:

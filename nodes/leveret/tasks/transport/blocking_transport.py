@@ -53,7 +53,6 @@ from leveret.tasks.results.queue import (
     DIRECT_REPLY_QUEUE,
     RESULT_PREFETCH,
     ResultQueue,
-    probe_properties,
     results_error,
 )
 from leveret.tasks.results.reusable_watch import ReusableWatch, start_watch
@@ -340,7 +339,7 @@ class BlockingTransport(Transport):
         if self._direct_replies is not None:
             receiver, results = self._direct_replies
             if receiver.attach_address(batch, connection.recoveries):
-                results.publish_soon(b"", RESULT_STREAM, properties=probe_properties())
+                results.publish_soon(b"", RESULT_STREAM, properties=receiver.probe())
         sent = batch.begin_attempt()
         answered = start_publishing(channel, encode_messages(batch), sent)
         if self._direct_replies is not None and len(sent) == 1:
@@ -469,7 +468,7 @@ class BlockingTransport(Transport):
                 direct.consume(DIRECT_REPLY_QUEUE, no_ack=True).hand_to(
                     receiver.on_direct_reply, lambda: None
                 )
-                direct.publish(b"", RESULT_STREAM, properties=probe_properties())
+                direct.publish(b"", RESULT_STREAM, properties=receiver.probe())
                 self._direct_replies = receiver, direct
         except ClientError as error:
             raise self._to_operational_error(error) from error

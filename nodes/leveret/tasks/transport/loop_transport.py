@@ -37,7 +37,6 @@ from leveret.tasks.results.queue import (
     DIRECT_REPLY_QUEUE,
     RESULT_PREFETCH,
     ResultQueue,
-    probe_properties,
     results_error,
 )
 from leveret.tasks.results.store import StoredMessages, poll_stored
@@ -181,8 +180,8 @@ class LoopTransport(Transport):
                         channel.consume(DIRECT_REPLY_QUEUE, no_ack=True)
                     )
                     self.background.start_soon(partial(_read_direct_replies, replies, receiver))
-                    await channel.publish(b"", name, properties=probe_properties())
-                    probe = partial(_send_probe, channel)
+                    await channel.publish(b"", name, properties=receiver.probe())
+                    probe = partial(_send_probe, channel, receiver)
                     self._direct_replies = receiver, partial(self.background.start_soon, probe)
                 if not started.done():
                     started.set_result(None)
@@ -248,9 +247,9 @@ class LoopTransport(Transport):
             raise results_error(error) from error
 
 
-async def _send_probe(channel: Channel) -> None:
+async def _send_probe(channel: Channel, receiver: DirectReplyReceiver) -> None:
     with suppress(ClientError):  # results still arrive through the stream
-        await channel.publish(b"", RESULT_STREAM, properties=probe_properties())
+        await channel.publish(b"", RESULT_STREAM, properties=receiver.probe())
 
 
 async def _read_direct_replies(
