@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
+import click
 from rich.box import SIMPLE_HEAD
+from rich.cells import cell_len
 from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
@@ -27,6 +29,8 @@ from leveret.management.operations.replies import (
 )
 from leveret.node.escaping import escape_invisible
 from leveret.node.plurals import Count
+
+_COLUMN_GAP: Final = "   "
 
 
 def new_console() -> Console:
@@ -54,6 +58,29 @@ def new_table(*titles: str) -> Table:
     for title in titles:
         table.add_column(title, overflow="fold")  # Wrap long names instead of truncating them.
     return table
+
+
+def print_listing(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    """Print a table of plain texts, which may have very many rows."""
+    console = new_console()
+    lines = [titles, *([escape_invisible(cell) for cell in row] for row in rows)]
+    widths = [max(map(cell_len, column)) for column in zip(*lines, strict=True)]
+    total = sum(widths) + len(_COLUMN_GAP) * (len(widths) - 1)
+    # rich takes half a millisecond for each row, so it gets only the tables that it must fold.
+    if total + 2 > console.width or console.options.ascii_only:
+        table = new_table(*titles)
+        for row in rows:
+            table.add_row(*row)
+        console.print(table)
+        return
+    heading, *body = (_pad_cells(line, widths) for line in lines)
+    framed = [" " * total, click.style(heading, bold=True), "─" * total, *body, " " * total]
+    click.echo("\n".join(f" {line} " for line in framed))
+
+
+def _pad_cells(cells: Sequence[str], widths: Sequence[int]) -> str:
+    pairs = zip(cells, widths, strict=True)
+    return _COLUMN_GAP.join(cell + " " * (width - cell_len(cell)) for cell, width in pairs)
 
 
 def print_node_status(status: NodeStatus) -> None:

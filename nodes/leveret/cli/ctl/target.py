@@ -135,13 +135,12 @@ class CtlTarget:
             for row in chosen:
                 click.echo("\t".join(_format_tsv_cell(value) for value in row.values()))
         else:
-            from leveret.cli.ctl.tables import new_console, new_table  # noqa: PLC0415 - rich is slow to import
+            from leveret.cli.ctl.tables import print_listing  # noqa: PLC0415 - rich is slow to import
 
             # Keep the column names as headings, because users select columns by these names.
-            table = new_table(*columns)
-            for row in chosen:
-                table.add_row(*(_format_cell(value) for value in row.values()))
-            new_console().print(table)
+            print_listing(
+                columns, [[_format_cell(row[name]) for name in columns] for row in chosen]
+            )
 
     def warn(self, text: str) -> None:
         """Print a warning on the standard error."""
