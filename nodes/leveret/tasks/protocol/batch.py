@@ -62,6 +62,11 @@ class ReservedNumbers(NamedTuple):
     first: int
     stop: int
 
+    @classmethod
+    def all_of(cls, publisher: str) -> ReservedNumbers:
+        """Return the numbers of a batch that is a publisher of its own."""
+        return cls(publisher, first=1, stop=1 + CHUNK_MESSAGES_MAX)
+
     def for_chunk(self, start: int, length: int) -> tuple[str, int] | None:
         """Return the publisher and first number of a chunk, or None if there are too few."""
         if start:

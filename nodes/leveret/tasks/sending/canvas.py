@@ -12,7 +12,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol import stored
-from leveret.task_protocol.results import CALL_NUMBER_HEADER
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 from .signature import (
@@ -68,10 +67,6 @@ def add_options(step: Signature, options: Mapping[str, Any]) -> Signature:
         elif name == "link_error":
             for errback in as_list(value):
                 step.link_error(errback)
-        elif name == "headers" and value is not None:
-            # Without its number, a call with a used ID would lose against the earlier one.
-            number = (step.options.get(name) or {}).get(CALL_NUMBER_HEADER)
-            step.options[name] = {**value, CALL_NUMBER_HEADER: number} if number else value
         elif value is not None:
             step.options[name] = value
     return step

@@ -17,7 +17,6 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import states
 from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
 from leveret.tasks.protocol.batch import (
-    CHUNK_MESSAGES_MAX,
     OutgoingBatch,
     OutgoingMessage,
     ReservedNumbers,
@@ -239,7 +238,7 @@ def _with_new_numbers(stored: _Stored) -> str | None:
     if MESSAGES_KEY not in stored:
         return None
     batch, key = decode_batch(stored[MESSAGES_KEY])
-    batch.numbers = ReservedNumbers(f"outbox/{new_id()}", first=1, stop=1 + CHUNK_MESSAGES_MAX)
+    batch.numbers = ReservedNumbers.all_of(f"outbox/{new_id()}")
     return json.dumps(stored | {MESSAGES_KEY: encode_batch(batch, key)})
 
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from leveret.tasks.protocol.batch import CHUNK_MESSAGES_MAX, ReservedNumbers
+from leveret.tasks.protocol.batch import ReservedNumbers
 from leveret.tasks.protocol.times import TIME_OPTIONS
 
 
 def own_numbers(row_id: str) -> ReservedNumbers:
     """Return the numbers of a row that has reserved none. It is a publisher of its own."""
-    return ReservedNumbers(f"outbox/{row_id}/0", first=1, stop=1 + CHUNK_MESSAGES_MAX)
+    return ReservedNumbers.all_of(f"outbox/{row_id}/0")
 
 
 def add_time_zones(value: Any) -> None:
