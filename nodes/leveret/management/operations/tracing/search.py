@@ -33,6 +33,7 @@ from leveret.management.operations.queues.messages import (
     MessageInfo,
     describe_messages,
 )
+from leveret.management.task_services.revocations.deleted_calls import end_calls
 from leveret.node.configuration.units import SECONDS, SIZE
 from leveret.node.plurals import Count, agree, were
 
@@ -254,7 +255,10 @@ async def search_local_queue(
         matched += len(sequences)
         scanned += turn.scanned
         if sequences and delete:
-            changed += (await discard_local_messages(context, uid, sequences)).messages
+            deletion = await discard_local_messages(context, uid, sequences)
+            changed += deletion.messages
+            if queue is not None:
+                await end_calls(context, queue, deletion.calls)
         elif sequences and destination is not None:
             moved = await move_local_messages(
                 context, uid, destination, len(sequences), sequences=sequences
