@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from contextlib import contextmanager
+from importlib.util import find_spec
 
 import pytest
 
@@ -189,12 +190,18 @@ async def look_async():
 
 print(look.delay().get(), look_async.delay().get())
 """
+PATCHES = {
+    "gevent": "from gevent import monkey; monkey.patch_all()",
+    "eventlet": "import eventlet; eventlet.monkey_patch()",
+}
 
 
 @pytest.mark.parametrize("is_patched_first", [True, False])
-def test_eager_calls_run_in_a_program_that_gevent_has_patched(is_patched_first):
-    pytest.importorskip("gevent")
-    lines = ["from leveret.tasks import App", "from gevent import monkey; monkey.patch_all()"]
+@pytest.mark.parametrize("library", PATCHES)
+def test_eager_calls_run_in_a_program_whose_threads_are_greenlets(library, is_patched_first):
+    if find_spec(library) is None:  # importing eventlet would change this process
+        pytest.skip(f"{library} isn't installed")
+    lines = ["from leveret.tasks import App", PATCHES[library]]
     program = "\n".join([*(reversed(lines) if is_patched_first else lines), EAGER])
 
     output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=WITHIN_S)

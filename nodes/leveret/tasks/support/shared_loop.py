@@ -6,7 +6,6 @@ costs more than running a short task, so both loops hand over their jobs in batc
 
 from __future__ import annotations
 
-import importlib
 import os
 import sys
 import weakref
@@ -20,6 +19,8 @@ import trio
 from outcome import Error, Outcome, Value, acapture, capture
 
 from leveret.client.blocking.interruptible import interruptible_lock
+
+from . import gevent_loop
 
 if TYPE_CHECKING:
     import asyncio
@@ -205,10 +206,10 @@ def get_loop() -> asyncio.AbstractEventLoop:
     """Return this process's shared loop, starting it on first use."""
     with _lock:
         if os.getpid() not in _loops_by_pid:
-            # Use a real thread even under gevent. In a greenlet, the loop would seem to be running
-            # in all other greenlets too.
-            created = _unpatched("queue", "SimpleQueue")()
-            _unpatched("_thread", "start_new_thread")(_run_loop, (created.put,))
+            # Use a real thread even under gevent or eventlet. In a greenlet, the loop would seem
+            # to be running in all other greenlets too.
+            created = gevent_loop.unpatched("queue", "SimpleQueue")()
+            gevent_loop.unpatched("_thread", "start_new_thread")(_run_loop, (created.put,))
             _loops_by_pid[os.getpid()] = created.get().unwrap()
         return _loops_by_pid[os.getpid()]
 
@@ -228,13 +229,6 @@ def use_running_loop() -> Iterator[None]:
             _loops_by_pid[pid] = previous
 
 
-def _unpatched(module: str, name: str) -> Any:
-    """Return a name of the standard library as it was before gevent patched it."""
-    if (monkey := sys.modules.get("gevent.monkey")) is not None:
-        return monkey.get_original(module, name)
-    return getattr(importlib.import_module(module), name)
-
-
 def _create_loop() -> asyncio.AbstractEventLoop:
     import asyncio  # noqa: PLC0415 - for programs that use it
     from concurrent.futures import Future, ThreadPoolExecutor  # noqa: PLC0415 - likewise
@@ -252,11 +246,11 @@ def _create_loop() -> asyncio.AbstractEventLoop:
                     except BaseException as error:  # noqa: BLE001 - raised in the caller
                         future.set_exception(error)
 
-            _unpatched("_thread", "start_new_thread")(run, ())
+            gevent_loop.unpatched("_thread", "start_new_thread")(run, ())
             return future
 
     loop = asyncio.new_event_loop()
-    if "gevent.monkey" in sys.modules:
+    if gevent_loop.may_be_patched():
         loop.set_default_executor(RealThreads())
     return loop
 
