@@ -11,6 +11,7 @@ from typing import Any, Final, Self
 from leveret.amqp import Properties
 
 from . import clock, states
+from .enqueued import ENQUEUED_FIELD
 from .ids import TAG_LENGTH
 from .lifetimes import KEEP_HEADER, group_lifetime_s, keep_header
 
@@ -22,6 +23,7 @@ STATE_HEADER: Final = "told-state"
 """The result header that holds the task's state."""
 EXTENDED_FIELDS: Final = ("name", "args", "kwargs", "worker", "retries", "queue")
 """The fields that describe the call in a result, if `result_extended` is on."""
+_CALL_FIELDS: Final = (*EXTENDED_FIELDS, ENQUEUED_FIELD)
 TIMESTAMP_HEADER: Final = "told-at"
 """The header with the time at which a state was reported."""
 TASK_NAME_HEADER: Final = "told-task"
@@ -85,7 +87,7 @@ class TaskMeta:
             result=body.get("result"),
             traceback=body.get("traceback"),
             children=body.get("children") or [],
-            extended={name: body[name] for name in EXTENDED_FIELDS if name in body},
+            extended={name: body[name] for name in _CALL_FIELDS if name in body},
         )
 
     def to_wire(self) -> dict[str, Any]:

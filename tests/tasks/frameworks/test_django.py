@@ -151,7 +151,9 @@ async def test_a_tasks_context_describes_its_call(leveret_worker, database):
     ):
         result = await in_thread(chosen.enqueue)
         enqueued_at = result.enqueued_at
+        assert chosen == (await in_thread(stumble.get_result, result.id)).task
         assert "FAILED" == (await finished(result)).status
+        assert chosen == (await in_thread(stumble.get_result, result.id)).task
         running.hostname = "two@shop"
         kept = await channel.get(failed_queue_name("mails"))
         await channel.publish(kept.body, "mails", properties=kept.properties)

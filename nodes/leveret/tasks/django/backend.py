@@ -25,6 +25,7 @@ from django.utils.module_loading import import_string
 from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT, SUBPRIORITY_HEADER
 from leveret.client import ClientError
 from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.task_protocol.enqueued import ENQUEUED_FIELD, ENQUEUED_HEADER, enqueued_field
 from leveret.task_protocol.ids import id_text, new_id
 from leveret.task_protocol.result_reader import Report, ResultReader
 from leveret.task_protocol.results import TaskMeta
@@ -34,6 +35,7 @@ from leveret.tasks.app.loader import find_app
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.routing import Queue
+from leveret.tasks.sending.signature import Signature
 
 from . import outbox
 
@@ -67,8 +69,6 @@ PRIORITY_RANGE: Final = 200
 """Django's priorities go from -100 to 100."""
 QUEUE_PRIORITY_MAX: Final = 10
 """Every release must declare the same maximum, so subpriorities provide the other levels."""
-ENQUEUED_HEADER: Final = "x-django-enqueued"
-"""When a task was enqueued, and with which options of `using`."""
 _STATUS_BY_STATE: Final = {
     states.PENDING: TaskResultStatus.READY,
     states.RETRY: TaskResultStatus.READY,
@@ -168,7 +168,7 @@ class LeveretBackend(BaseTaskBackend):
             "run_after": task.run_after and task.run_after.isoformat(),
         }
         priority = self._priority_options(task)
-        options = {
+        options: dict[str, Any] = {
             "task_id": id_,
             "queue": self._queue_of(task),
             "eta": when,
@@ -178,7 +178,7 @@ class LeveretBackend(BaseTaskBackend):
             "track_called": True,
         }
         # Record the task locally, so that an immediate `get_result` finds it.
-        pending = TaskMeta(id_, extended={"name": call.task, "args": call.args})
+        pending = _pending_state(id_, call, options["headers"])
         if connection.in_atomic_block and outbox.is_installed():
             transaction.on_commit(lambda: self.app._results.cache.record(pending))
             outbox.send_on_commit(self.app, call, using=connection.alias, **options)
@@ -200,7 +200,7 @@ class LeveretBackend(BaseTaskBackend):
         if not meta.history and outbox.is_installed():
             waiting = outbox.find_pending_call(self.app, result_id)
             if waiting is not None:
-                meta = TaskMeta(result_id, extended={"name": waiting.task, "args": waiting.args})
+                meta = _pending_state(result_id, waiting, waiting.options.get("headers") or {})
         if meta.extended.get("name") != run_django_task.name:
             raise TaskResultDoesNotExist(result_id)
         path, *arguments = meta.extended["args"]
@@ -209,7 +209,7 @@ class LeveretBackend(BaseTaskBackend):
         start_count = sum(state == states.STARTED for state, _ in meta.history)
         was_repeated = meta.attempt > 0 or start_count > 1
         reports = self.app._results.read_reports(result_id) if was_repeated else []
-        task = import_string(path)
+        task = _as_enqueued(import_string(path), meta.extended.get(ENQUEUED_FIELD))
         return self._to_task_result(task, result_id, args, kwargs, reports=reports or [meta])
 
     def _running_result(
@@ -279,7 +279,7 @@ class LeveretBackend(BaseTaskBackend):
 @shared_task(name="leveret.tasks.django.run", bind=True, track_started=True, typing=False)
 def run_django_task(self: Any, path: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Run a function that is decorated with Django's `@task`. Workers call this task."""
-    task = _as_enqueued(import_string(path), self.request)
+    task = _as_enqueued(import_string(path), self.request.headers.get(ENQUEUED_HEADER))
     backend = task.get_backend()
     result = backend._running_result(task, self.request, args, kwargs)
     task_started.send(type(backend), task_result=result)
@@ -303,9 +303,12 @@ def run_django_task(self: Any, path: str, args: Sequence[Any], kwargs: Mapping[s
     return value
 
 
-def _as_enqueued(task: Any, request: Request) -> Any:
+def _pending_state(id_: str, call: Signature, headers: Mapping[str, Any]) -> TaskMeta:
+    return TaskMeta(id_, extended={"name": call.task, "args": call.args, **enqueued_field(headers)})
+
+
+def _as_enqueued(task: Any, enqueued: Mapping[str, Any] | None) -> Any:
     """Return a task with the options that its caller has given to `using`."""
-    enqueued = request.headers.get(ENQUEUED_HEADER)
     if not enqueued:
         return task
     task = copy(task)  # `using` would refuse what only the caller's settings allow

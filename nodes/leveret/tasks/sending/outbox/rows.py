@@ -328,7 +328,8 @@ def find_call(text: str, task_id: str, app: App) -> Signature | None:
         headers = outgoing.properties.headers or {}
         if headers.get("id") == task_id and "task" in headers:
             request = decode_request(outgoing)
-            return Signature(request.task, request.args, request.kwargs, task_id=task_id, app=app)
+            options = {"task_id": task_id, "headers": request.headers}
+            return Signature(request.task, request.args, request.kwargs, options, app=app)
     return None
 
 

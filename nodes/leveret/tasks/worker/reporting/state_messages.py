@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from leveret.task_protocol.enqueued import enqueued_field
 from leveret.task_protocol.lifetimes import DUE_HEADER, NO_END_HEADER, keep_header
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import CALL_NUMBER_HEADER, REUSABLE_HEADER, TaskMeta
+from leveret.task_protocol.results import (
+    CALL_NUMBER_HEADER,
+    REUSABLE_HEADER,
+    TaskMeta,
+)
 from leveret.tasks import states
 from leveret.tasks.execution.runnable import RunnableTask
 from leveret.tasks.execution.runner import TaskResult
@@ -75,6 +80,7 @@ def state_messages(
             "worker": request.hostname,
             "retries": request.retries,
             "queue": request.delivery_info.get("queue"),
+            **enqueued_field(request.headers),
         }
         if app.conf.task_hide_arguments:
             # A task of Django's is found by its first argument, which is also its public name.
