@@ -302,7 +302,7 @@ class ClusterLimiter:
     def overflow_delay_s(self, attempt: Attempt) -> float:
         """Return how long the broker should keep a call that has no room here, or 0 if it has."""
         task = attempt.task
-        if (self.waiting_count < WAITING_TASKS_MAX and attempt.facts.has_room) or task.ordered_by:
+        if attempt.facts.has_room and (self.waiting_count < WAITING_TASKS_MAX or task.ordered_by):
             return 0.0
         try:
             names = [pool.name for pool, _ in _pools_of(task, attempt.request, attempt.queue)]
