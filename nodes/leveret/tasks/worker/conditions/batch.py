@@ -142,17 +142,19 @@ class Batcher:
         if task.name in self._stalled:
             attempt.claim.wait_for(Resource.SLOT)
         assert task._batching is not None
-        if len(waiting) >= task._batching[0] and task.name in self._filling:
+        is_full = len(waiting) >= self._worker.batch_room.fit(task._batching[0])
+        if is_full and task.name in self._filling:
             self._filling[task.name].cancel()
 
     async def _start_batches(self, task: Task[..., Any, Any]) -> None:
         """Start batches while calls of the task are waiting. One fills until it gets a slot."""
         assert task._batching is not None
-        size, _ = task._batching
+        batch_size, _ = task._batching
         waiting = self._waiting[task.name]
         room = self._worker.batch_room
-        room.change_limit(task.name, size)
+        room.expect_batch(task.name, batch_size)
         while waiting:
+            size = room.fit(batch_size)
             due_at = next(iter(waiting)).due_at
             if len(waiting) < size and not self._is_closed and trio.current_time() < due_at:
                 with trio.move_on_at(due_at) as self._filling[task.name]:
@@ -163,7 +165,8 @@ class Batcher:
             slots = self._worker.pools.slot_limiter(task)
             free_count = slots.available_tokens
             batch = Batch(self._nursery)
-            await self._wait_for_slot(task, size, batch)
+            await self._wait_for_slot(task, batch_size, batch)
+            size = room.fit(batch_size)
             others_count = room.count_other_calls(task.name)
             # A slot is free for a moment between calls, so count those that new calls would take.
             is_busy = free_count <= max(others_count - others_before, 0)
@@ -178,9 +181,9 @@ class Batcher:
             if len(calls) == size:  # The room for the rest of the next batch opens only now.
                 for call in waiting:
                     call.due_at = max(call.due_at, trio.current_time())
-            room.change_limit(task.name, len(calls))
+            room.change_running(task.name, len(calls))
             self._nursery.start_soon(self._run_batch, task, calls, batch)
-        room.change_limit(task.name, -size)
+        room.expect_batch(task.name, 0)
         del self._waiting[task.name]
 
     async def _fill_from_backlog(self, name: str, size: int) -> bool:
@@ -212,13 +215,13 @@ class Batcher:
             await slots.acquire_on_behalf_of(batch)
             return
         self._stalled.add(task.name)
-        self._worker.batch_room.change_limit(task.name, -size)
+        self._worker.batch_room.expect_batch(task.name, 0)
         for call in self._waiting[task.name]:
             call.start.attempt.claim.wait_for(Resource.SLOT)
         await slots.acquire_on_behalf_of(batch)
         for call in self._waiting[task.name]:
             call.start.attempt.claim.wait_for(Resource.ITS_TURN)
-        self._worker.batch_room.change_limit(task.name, size)
+        self._worker.batch_room.expect_batch(task.name, size)
         self._stalled.remove(task.name)
 
     async def _run_batch(self, task: Task[..., Any, Any], calls: list[_Call], batch: Batch) -> None:
@@ -231,7 +234,7 @@ class Batcher:
                     call.may_go_on.set()
                 await batch.is_empty.wait()
         finally:
-            self._worker.batch_room.change_limit(task.name, -len(calls))
+            self._worker.batch_room.change_running(task.name, -len(calls))
             batch.threads.close()
             self._worker.pools.slot_limiter(task).release_on_behalf_of(batch)
 

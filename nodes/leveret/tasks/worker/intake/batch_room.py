@@ -21,6 +21,7 @@ from leveret.tasks.worker.attempts.claim import Resource
 from leveret.tasks.worker.attempts.mailbox import Stalled, WorkerMailbox
 from leveret.tasks.worker.attempts.request_tracker import RequestTracker
 
+from .held_messages import SMALL_BYTES_MAX
 from .prefetch import PREFETCH_WORK_S, AdaptivePrefetch
 
 SERIES_MIN: Final = 8
@@ -34,6 +35,10 @@ class _Share:
 
     calls: dict[Attempt, None] = field(default_factory=dict)
     """The calls that wait for a batch or run in one, oldest first."""
+    running_count: int = 0
+    """How many calls the running batches have."""
+    batch_size: int = 0
+    """The task's `batch_size` while its next batch fills, and 0 otherwise."""
     limit: int = 0
     """How many calls the running batches and the next one take."""
     count: int = 0
@@ -76,13 +81,25 @@ class BatchRoom:
         del self._shares[attempt.task.name].calls[attempt]
         self._resize(attempt.task.name)
 
-    def change_limit(self, name: str, change: int) -> None:
-        """Allow room for more or fewer calls of a task."""
-        self._shares.setdefault(name, _Share()).limit += change
+    def fit(self, batch_size: int) -> int:
+        """Return how many calls make a full batch. Large calls make it smaller."""
+        return min(batch_size, max(self._prefetch.fitting_count, 1))
+
+    def expect_batch(self, name: str, batch_size: int) -> None:
+        """Allow room for the next batch of a task, or for none with 0."""
+        self._shares.setdefault(name, _Share()).batch_size = batch_size
+        self._resize(name)
+
+    def change_running(self, name: str, change: int) -> None:
+        """Keep room for the calls of a batch that starts, or take it back at the batch's end."""
+        self._shares[name].running_count += change
         self._resize(name)
 
     def on_other_call(self, attempt: Attempt) -> None:
         """Note the arrival of a call that needs no batch."""
+        if attempt.facts.size_bytes > SMALL_BYTES_MAX:  # such calls may fill the room
+            for name in self._shares:
+                self._resize(name)
         if not self.is_strict:
             if not (attempt.request.priority or GROUP_HEADER in attempt.request.headers):
                 return
@@ -110,6 +127,7 @@ class BatchRoom:
 
     def _resize(self, name: str) -> None:
         share = self._shares[name]
+        share.limit = share.running_count + self.fit(share.batch_size)
         count = self._strict_count(name) if self.is_strict else share.limit
         if count != share.count:
             self._prefetch.change_batch_room(count - share.count)
