@@ -85,7 +85,7 @@ def probe_properties(probe_id: str) -> Properties:
     at the end again and miss the results sent in between. The node also writes the direct-reply
     address into the probe, so the publishing channel must consume `DIRECT_REPLY_QUEUE`.
     """
-    headers = {FILTER_VALUE_HEADER: process_tag(), PROBE_HEADER: probe_id}
+    headers: dict[str, Any] = {FILTER_VALUE_HEADER: process_tag(), PROBE_HEADER: probe_id}
     return Properties(headers=headers, reply_to=DIRECT_REPLY_QUEUE)
 
 
