@@ -134,6 +134,8 @@ class History:
         self._seen_ids: dict[str, None] = {}
         self._consumed_ids: dict[str, None] = {}
         """The IDs of the records that the workflow had consumed before its latest restart."""
+        self._long_consumed_ids: set[str] = set()
+        """Those that earlier restarts have listed. The next one needn't repeat them."""
         self._begun_by_step_key: dict[str, StepStarted] = {}
         self._lone_failures: set[Record] = set()
         """The failures of tasks that the run had no reason to revoke."""
@@ -229,6 +231,7 @@ class History:
             is_known = self.has_record(record.id)
             self._seen_ids[record.id] = None
             if is_known:
+                self._long_consumed_ids.discard(record.id)  # this copy outlasts those restarts
                 return False
         if self.is_expired and isinstance(record, Retry | Reopen):
             return False
@@ -260,6 +263,7 @@ class History:
     def consumed_ids_at(self, position: int, unread_ids: set[str]) -> dict[str, None]:
         """Return the IDs of the records that the workflow had consumed up to `position`."""
         kept = unread_ids | {event.id for event in self.events if event.position > position}
+        kept |= self._long_consumed_ids.difference(event.id for event in self.events)
         read = (id_ for id_ in self._seen_ids if id_ not in kept)
         earlier = list(self._consumed_ids)[-CONSUMED_IDS_KEPT:]
         return dict.fromkeys([*earlier, *read])
@@ -383,9 +387,11 @@ class History:
         """Forget all steps, but keep the signals and cancel requests not yet consumed."""
         used, _, record.body = record.body.partition(b"\n")
         try:
-            self._consumed_ids = dict.fromkeys(json.loads(used))
+            consumed_ids = dict.fromkeys(json.loads(used))
         except (ValueError, TypeError, RecursionError):
             return False  # The record is malformed, so no worker wrote it.
+        self._long_consumed_ids.update(self._consumed_ids)
+        self._consumed_ids = consumed_ids
         self.latest_start = record
         self.restart_count = record.restart_count
         self.retry_count = 0

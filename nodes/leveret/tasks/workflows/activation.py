@@ -159,9 +159,7 @@ class WorkflowActivation:
         self._history_queue = run
         self._wakeups = wakeups
         self._worker = worker
-        self._replay = Replay(
-            self._history, workflow.app.conf, is_strict=workflow.pauses_on_changed_arguments
-        )
+        self._replay = self._new_replay()
         self._is_timeout_sent = False
         self._was_queried = False
         self._has_told_followers = False
@@ -191,7 +189,7 @@ class WorkflowActivation:
         async with reader.lock_run():
             try:
                 is_loaded = await reader.load(self._writer, self._wakeups)
-                handled_wakeups = await self._continue_run() if is_loaded else []
+                handled_wakeups = await self._continue_across_restarts() if is_loaded else []
             except ClientError as error:
                 reader.error = error
             except trio.Cancelled:
@@ -274,6 +272,31 @@ class WorkflowActivation:
         if begun != self._history.released_position:
             released = Released(begun_below=int(begun) + 1)
             await self._writer.write(released, *reader.markers.for_release())
+
+    def _new_replay(self) -> Replay:
+        is_strict = self._workflow.pauses_on_changed_arguments
+        return Replay(self._history, self._workflow.app.conf, is_strict=is_strict)
+
+    async def _continue_across_restarts(self) -> list[DeliveredRecord]:
+        """Keep a run that restarts with unread signals. Each new activation would load them all."""
+        slice_end_s = trio.current_time() + TIME_SLICE_S
+        while True:
+            restart_count = self._history.restart_count
+            handled_wakeups = await self._continue_run()
+            must_yield = trio.current_time() > slice_end_s and self._worker.has_waiting_runs()
+            if (
+                handled_wakeups
+                or self._history.restart_count == restart_count
+                or not self.reader.is_mostly_needed
+                or self.reader.must_release_run
+                or must_yield
+                or self.replays_every_step
+                or not await self.reader.follow_restart(self._writer)
+            ):
+                return handled_wakeups
+            self._replay.close()
+            self._replay = self._new_replay()
+            self._pause_error = self._forced_end_ms = None
 
     async def _continue_run(self) -> list[DeliveredRecord]:
         history = self._history

@@ -26,6 +26,7 @@ from leveret.tasks.support.introspection import signature_of
 
 from . import calls
 from .address import unscoped_id
+from .conditions import Mutex
 from .errors import Cancelled, Mismatch
 from .misfits import convert_or_pause, keep_plain
 from .nursery import BranchGroup, Nursery, returns_coroutine
@@ -606,14 +607,15 @@ class Lock:
 
     def __init__(self, flow: Flow) -> None:
         self._flow = flow
-        self._is_locked = False
+        self._mutex = Mutex[Step]()
 
     async def __aenter__(self) -> None:
-        await self._flow.wait_until(lambda: not self._is_locked)
-        self._is_locked = True
+        await self._flow._await_step("condition", "wait until", condition=self._mutex)
+        self._mutex.is_locked = True
 
     async def __aexit__(self, *_: object) -> None:
-        self._is_locked = False
+        self._mutex.is_locked = False
+        self._flow._scheduler.conditions.offer(self._mutex)
 
 
 @lru_cache(maxsize=1024)

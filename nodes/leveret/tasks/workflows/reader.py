@@ -52,6 +52,8 @@ After that, it finds the end of the history the slower way, by writing a marker.
 STRAY_RESULT_TTL_MS: Final = 600_000
 """How long to keep a result record that belongs to no step. Nodes read the replies to their own
 requests from such records."""
+RECORDS_PER_EVENT_MAX: Final = 4
+"""Beyond this, a restarted run is loaded again, which deletes the records before its restart."""
 _result_key: Final = attrgetter("id", "epoch", "step_id", "name", "at_ms")
 """The fields by which a worker recognizes a result that it has written."""
 
@@ -145,8 +147,7 @@ class HistoryReader:
         is_complete = self._has_all_records()
         is_marked = is_complete and (markers.share(writer.versions) or self.history.end_record)
         if not (is_first or is_marked or self.must_release_run):
-            await writer.write(markers.create())
-            await self._read_until(lambda: markers.own_id in markers.delivered)
+            await self._read_up_to_marker(writer)
             self._delivery_count = math.inf
         if self.must_release_run:
             return False
@@ -155,6 +156,23 @@ class HistoryReader:
             await self._delete_obsolete_records()
         self.is_loaded = True
         return True
+
+    @property
+    def is_mostly_needed(self) -> bool:
+        """Whether enough of the loaded records still count that a new load would save little."""
+        return len(self._read_records) < RECORDS_PER_EVENT_MAX * len(self.history.events)
+
+    async def follow_restart(self, writer: RunWriter) -> bool:
+        """Take up the restarted run as `load` would, but without reading its signals again."""
+        await self._read_up_to_marker(writer)
+        self.history.lost_workers = []
+        self.recent_crash_count = 0
+        return not self.must_release_run
+
+    async def _read_up_to_marker(self, writer: RunWriter) -> None:
+        markers = self.markers
+        await writer.write(markers.create())
+        await self._read_until(lambda: markers.own_id in markers.delivered)
 
     async def _read_until(self, is_done: Callable[[], bool], silence_s: float = math.inf) -> None:
         deadline = trio.current_time() + silence_s

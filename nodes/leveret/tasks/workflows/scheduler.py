@@ -16,13 +16,14 @@ from pathlib import Path
 from types import FrameType, coroutine
 from typing import Any, Final, Literal
 
-from outcome import Error, Outcome, Value, capture
+from outcome import Error, Outcome, Value
 
 from leveret.task_protocol.histories.records import Signal, StepRecord
 from leveret.tasks.support.public_data import printable
 
 from . import diagnostics
 from .calls import Digests
+from .conditions import Conditions, Mutex
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, as_exception, uncaught
 from .options import StepOptions
 from .unread_signals import UnreadSignals
@@ -62,7 +63,7 @@ class Step:
     seconds: float | None = None
     update: Signal | None = None
     """The update that this step answers."""
-    condition: Callable[[], object] | None = None
+    condition: Callable[[], object] | Mutex[Step] | None = None
     options: StepOptions = field(default=StepOptions())
     qualname: str = ""
     """The qualified name of the step's function, which a replay compares too."""
@@ -187,10 +188,10 @@ class BranchScheduler:
         self.handler_branches: dict[Branch, None] = {}
         """The branches that handle a signal or an update."""
         self._handled_counts: Counter[str] = Counter()
-        self._conditions: dict[Step, Callable[[], object]] = {}
+        self.conditions = Conditions[Step]()
         self._root_result: Outcome[Any] | None = None
         self._branch_by_step_id: dict[str, Branch] = {}
-        self._signal_waiters: dict[str, dict[Step, None]] = {}
+        self._signal_waiters: dict[str, OrderedDict[Step, None]] = {}
         self._finished_step_ids: set[str] = set()
         """The IDs of steps that have a result, or no longer need one."""
         self._ready_branches: deque[tuple[Branch, Outcome[Any]]] = deque()
@@ -442,7 +443,7 @@ class BranchScheduler:
         step.is_cancelled |= isinstance(result, Error) and isinstance(result.error, Cancelled)
         if step.signal is not None:
             del self._signal_waiters[step.signal][step]
-        self._conditions.pop(step, None)
+        self.conditions.discard(step)
         branch.waiting_for = None
         self._ready_branches.append((branch, result))
 
@@ -475,12 +476,9 @@ class BranchScheduler:
 
     def _resume_met_condition(self) -> bool:
         """Resume only the first branch whose condition holds, because it may change the others."""
-        for step, condition in self._conditions.items():
-            result = capture(lambda: bool(condition()))  # noqa: B023 - called at once
-            if isinstance(result, Error) or result.value:
-                self._resume(step, result)
-                return True
-        return False
+        if (met := self.conditions.first_met()) is not None:
+            self._resume(*met)
+        return met is not None
 
     def _finish_branch(self, branch: Branch, result: Outcome[Any]) -> None:
         del self.live_branches[branch]
@@ -492,9 +490,9 @@ class BranchScheduler:
             self._branch_by_step_id[awaited.step_id] = branch
             self.changed_steps[awaited] = None
             if awaited.signal is not None:
-                self._signal_waiters.setdefault(awaited.signal, {})[awaited] = None
+                self._signal_waiters.setdefault(awaited.signal, OrderedDict())[awaited] = None
             if awaited.condition is not None:
-                self._conditions[awaited] = awaited.condition
+                self.conditions.add(awaited, awaited.condition)
             branch.waiting_for = awaited
             awaited.after_record_number = self.record_number
         elif isinstance(awaited, NurseryJoin):
