@@ -21,7 +21,7 @@ from leveret.management.operations.errors import OperationError
 from leveret.management.operations.task_index import ANY_GROUP
 from leveret.management.operations.workflows.step_tasks import missing_tasks
 from leveret.task_protocol.lifetimes import ABANDONED_S, CHORD_START_ARGUMENT
-from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
+from leveret.task_protocol.names import CHORD_BODY_SUFFIX, CHORD_QUEUE_PREFIX
 from leveret.task_protocol.work_reports import RUNNING_GROUP
 
 log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class ChordCleaner:
 
 
 def _group_id(queue: Queue) -> str:
-    return queue.name.removeprefix(CHORD_QUEUE_PREFIX)
+    return queue.name.removeprefix(CHORD_QUEUE_PREFIX).removesuffix(CHORD_BODY_SUFFIX)
 
 
 def _start_s(queue: Queue) -> int:

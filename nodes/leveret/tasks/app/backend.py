@@ -9,9 +9,11 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
+from leveret.client.any_client import run_blocking
 from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.results import SAVED
 from leveret.tasks import states
@@ -21,6 +23,7 @@ from leveret.tasks.protocol.stored_errors import exception_from_dict, exception_
 from leveret.tasks.results.handles import result_from_tuple
 from leveret.tasks.sending.canvas import leaf_tasks
 from leveret.tasks.sending.planner import ACCUMULATE_TASK
+from leveret.tasks.sending.shared_body import consume_body, decode_body
 from leveret.tasks.sending.signature import Signature, signature
 from leveret.tasks.support.current import current_task
 from leveret.tasks.support.public_data import printable
@@ -159,8 +162,13 @@ class Backend:
         check_unused("Backend.on_chord_part_return", unused)
         if state != states.SUCCESS:
             error = ChordError(f"Dependency {request.id} raised {printable(result)!r}")
-            for task in leaf_tasks(signature(request.chord, app=self.app)):
-                self.chord_error_from_stack(task, error)
+
+            def fail(body: Mapping[str, Any]) -> None:
+                for task in leaf_tasks(signature(body, app=self.app)):
+                    self.chord_error_from_stack(task, error)
+
+            decode = partial(decode_body, self.app)
+            run_blocking(consume_body(self.app._transports.blocking, request.chord, decode, fail))
             return
         index = request.group_index
         if index is None:  # as in Celery, such a value comes last in the list

@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.tasks.config.limits import limits_of
-from leveret.tasks.sending.canvas import group
+from leveret.tasks.exceptions import ChordError
+from leveret.tasks.sending.canvas import chord, group
+from leveret.tasks.sending.planner import MULTI_PART_HEADER
+from leveret.tasks.sending.shared_body import REFERENCE_OPTION, RESUME_TASK
 
 from .runner import call_async_task
 
@@ -47,6 +50,21 @@ def _accumulate(_self: Any, *args: Any, index: int | None = None) -> Any:
     return list(args) if index is None else args[index]
 
 
+def _resume_chord(self: Any, values: Any, *, group_id: str, has_failed: bool = False) -> Any:
+    """End a chord whose body another worker couldn't read, as the only part of a new one.
+
+    values: those of the header, unless it has failed.
+    """
+    if self.request.chord is None:
+        self.request.chain = None  # it only stands for the body's last task
+        part = self.si(values, group_id=group_id, has_failed=has_failed)
+        reference = self.signature(options={REFERENCE_OPTION: group_id})
+        self.replace(chord([part.set(headers={MULTI_PART_HEADER: True})], reference))
+    if has_failed:
+        raise ChordError(f"a task in the header of the chord {group_id} has failed")
+    return values
+
+
 def _backend_cleanup(self: Any) -> None:
     self.app.backend.cleanup()
 
@@ -55,5 +73,6 @@ BUILTIN_TASKS: Final[dict[str, Callable[..., Any]]] = {
     "celery.map": _map,
     "celery.starmap": _starmap,
     "celery.accumulate": _accumulate,
+    RESUME_TASK: _resume_chord,
     "celery.backend_cleanup": _backend_cleanup,
 }

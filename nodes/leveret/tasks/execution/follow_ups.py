@@ -35,6 +35,7 @@ from leveret.tasks.sending.planner import (
     freeze,
     plan_messages,
 )
+from leveret.tasks.sending.shared_body import referenced_group
 from leveret.tasks.sending.signature import Signature, signature
 from leveret.tasks.sending.unique import inherits_key, keep_key
 
@@ -53,6 +54,8 @@ def need_context(app: App, request: Request, result: TaskResult) -> bool:
     if result.is_failure and signals.task_prerun.receivers:  # errbacks rely on what it sets up
         return True
     links = request.errbacks if result.is_failure else request.callbacks
+    if referenced_group(request.chord):  # the body's tasks are unknown until the chord ends
+        return True
     next_step = request.chain[-1:] if isinstance(request.chain, list) else None
     return _has_send_hooks(
         app, links, next_step, request.added_to_chord, request.chord and [request.chord]
@@ -116,13 +119,13 @@ def build_successors(app: App, request: Request, result: TaskResult) -> Outgoing
 
 
 def build_chord_body(
-    header: CompleteHeader, app: App, request: Request, _: TaskResult
+    body: Mapping[str, Any], header: CompleteHeader, app: App, request: Request, _: TaskResult
 ) -> OutgoingBatch:
     """Return the body of the chord that the task has completed."""
     values = header.values(lambda part: decode_part(app, part))
     with _new_batch() as batch:
         inherited = {**_lineage(request), **_inherited_priority(app, request, "parent_priority")}
-        plan_messages(batch, signature(request.chord, app=app), app, (values,), {}, inherited)
+        plan_messages(batch, signature(body, app=app), app, (values,), {}, inherited)
     return batch
 
 

@@ -87,7 +87,7 @@ def send_lazy_chord(
         note_call_time(app, part)
         if reply_to and destination.starts_calls:
             batch.own_ids = number_calls(app, part)
-        run_to_end(
+        body = run_to_end(
             plan_chord(batch, part, app, args, kwargs, others, (), extra_parts=int(has_more))
         )
         destination.submit(app, batch, result)

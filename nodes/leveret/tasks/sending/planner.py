@@ -19,7 +19,7 @@ from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.lifetimes import CHORD_START_ARGUMENT
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.batch import OutgoingBatch
+from leveret.tasks.protocol.batch import OutgoingBatch, is_call
 from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.results.base import root_result
 from leveret.tasks.results.cache import pending_state_message
@@ -42,6 +42,7 @@ from .canvas import (
 from .defaults import call_defaults
 from .destinations import Capture, destination_for
 from .options import TASK_ATTRIBUTE_OPTIONS
+from .shared_body import body_message, body_queue_name, is_worth_sharing, make_reference
 from .signature import Signature, as_list, to_signatures, with_text_ids
 
 if TYPE_CHECKING:
@@ -333,10 +334,13 @@ def plan_chord(
     next_steps: Sequence[Mapping[str, Any]],
     *,
     extra_parts: int = 0,
-) -> Resumable[None]:
-    """Add the messages that start a chord. `extra_parts` counts parts that are sent later."""
+) -> Resumable[Signature]:
+    """Add the messages that start a chord, and return the body as its parts carry it.
+
+    extra_parts: the number of parts that are sent later.
+    """
     members = list(flatten_group(task.tasks))
-    body = task.body
+    body: Signature = task.body
     for_last, others = split_options(options, LAST_STEP_OPTIONS)
     for_all, for_first = split_options(others, EVERY_STEP_OPTIONS)
     if app.routes.dialect.chord_options_reach_body:
@@ -346,14 +350,24 @@ def plan_chord(
     add_options(body, {**for_last, **for_all})
     if not members:
         yield from plan_messages_incrementally(batch, body, app, ([],))
-        return
+        return body
     group_id = task.header_id or new_id()
     batch.queues.append(chord_parts_queue(group_id, len(members) + extra_parts))
-    body["chord_size"] = len(members) + extra_parts
+    carried = make_reference(body, group_id) if is_worth_sharing(body, len(members)) else body
+    carried["chord_size"] = len(members) + extra_parts
+    start = len(batch.messages)
     _, for_header = split_options({**for_first, **for_all}, frozenset({"link_error"}))
     for index, member in enumerate(members):
-        position = {"chord": body, "group_id": group_id, "group_index": index}
+        position = {"chord": carried, "group_id": group_id, "group_index": index}
         yield from _plan_member(batch, member, app, args, kwargs, {**for_header, **position})
+    if carried is not body:
+        # It gets the serializer of the messages that would otherwise carry it.
+        types = (one.properties.content_type for one in batch.messages[start:] if is_call(one))
+        serializer = next(types, None) or app.conf.task_serializer
+        queue = Queue(body_queue_name(group_id), queue_arguments=_chord_queue_arguments())
+        batch.queues.append(queue)
+        batch.messages.insert(start, body_message(body, queue.name, serializer))
+    return carried
 
 
 def chord_parts_queue(group_id: str, size: int | None) -> Queue:
@@ -362,11 +376,15 @@ def chord_parts_queue(group_id: str, size: int | None) -> Queue:
     If the size is known, the queue has room for all results but one, so the worker whose result is
     refused knows that it is the last.
     """
-    arguments: dict[str, Any] = {
+    arguments = _chord_queue_arguments()
+    if size is not None:
+        arguments |= {"x-max-length": size - 1, "x-overflow": "reject-publish"}
+    return Queue(f"{CHORD_QUEUE_PREFIX}{group_id}", queue_arguments=arguments)
+
+
+def _chord_queue_arguments() -> dict[str, Any]:
+    return {
         "x-expires": CHORD_QUEUE_EXPIRY_MS,
         CHORD_START_ARGUMENT: int(clock.now().timestamp()),
         **system_mark("chord"),
     }
-    if size is not None:
-        arguments |= {"x-max-length": size - 1, "x-overflow": "reject-publish"}
-    return Queue(f"{CHORD_QUEUE_PREFIX}{group_id}", queue_arguments=arguments)

@@ -8,10 +8,12 @@ from typing import Any
 
 from leveret.amqp.fields import decode_table, encode_table
 from leveret.client import Properties
+from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage, ReservedNumbers
 from leveret.tasks.protocol.routing import Exchange, Queue, binding
+from leveret.tasks.sending.shared_body import body_message, is_body_message
 from leveret.tasks.sending.unique import UniqueKey
 
 
@@ -100,6 +102,13 @@ def with_reply_to(outgoing: OutgoingMessage, reply_to: str) -> OutgoingMessage:
     if properties.reply_to == RESULT_STREAM:
         properties.reply_to = reply_to
     headers = properties.headers or {}
+    if is_body_message(outgoing):
+        content_type = properties.content_type or ""
+        accept = frozenset({content_type})
+        types = headers.get(TYPES_HEADER)
+        chord_body = serialization.decode(content_type, outgoing.body, accept, types)
+        _replace_reply_to(chord_body, reply_to)
+        return body_message(chord_body, outgoing.routing_key, content_type)
     if "task" not in headers:
         return outgoing
     request = decode_request(outgoing)

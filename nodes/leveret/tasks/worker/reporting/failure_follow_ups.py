@@ -31,6 +31,7 @@ from leveret.tasks.sending.canvas import (
 from leveret.tasks.sending.chord_queue import (
     ChordQueue,
 )
+from leveret.tasks.sending.shared_body import consume_body, decode_body
 from leveret.tasks.sending.signature import Signature, signature
 from leveret.tasks.support import tenants
 from leveret.tasks.support.public_data import printable
@@ -173,20 +174,24 @@ class FailurePropagator:
         self,
         batch: OutgoingBatch,
         call: ReceivedCall,
-        body: Mapping[str, Any],
+        carried: Mapping[str, Any],
         group_id: str | None,
         result: TaskResult,
         called_errbacks: list[Any],
     ) -> None:
         """Fail a chord because a header task failed or won't run."""
-        request = call.request
-        reason = result.value
-        task = signature(body, app=self._app)
-        # If the body is a group, its results have no link to the header, so give them the original
-        # error.
-        if not isinstance(reason, ChordError) and not isinstance(task, group):
-            reason = ChordError(f"Dependency {request.id} raised {printable(result.value)!r}")
-        report = partial(self.fail_chord_body, batch, call, task, reason, called_errbacks)
+
+        async def fail_body(body: Mapping[str, Any]) -> None:
+            reason = result.value
+            task = signature(body, app=self._app)
+            # If the body is a group, its results have no link to the header, so give them the
+            # original error.
+            if not isinstance(reason, ChordError) and not isinstance(task, group):
+                reason = ChordError(f"Dependency {call.request.id} raised {printable(reason)!r}")
+            await self.fail_chord_body(batch, call, task, reason, called_errbacks)
+
+        decode = partial(decode_body, self._app)
+        report = partial(consume_body, self._transport, carried, decode, fail_body)
         queue = ChordQueue(self._transport, str(group_id))
         await self._transport.run_operation(lambda channel: queue.fail(channel, report))
 

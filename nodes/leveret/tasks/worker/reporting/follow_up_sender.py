@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
@@ -23,6 +23,7 @@ from leveret.tasks.sending.chord_queue import (
     CompleteHeader,
     make_part,
 )
+from leveret.tasks.sending.shared_body import consume_body, decode_body
 from leveret.tasks.sending.signature import signature
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.worker.attempts.attempt import ReceivedCall
@@ -34,7 +35,7 @@ from .failure_follow_ups import FailurePropagator
 from .publication import FollowUps
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Mapping
 
     from leveret.tasks.app import App
     from leveret.tasks.protocol.message import Request
@@ -109,30 +110,44 @@ class FollowUpSender:
         value = result.value
         encoded = serialization.encode(value, self._app.conf.result_serializer)
         part = make_part(request, *encoded, type_headers=serialization.type_headers(value, encoded))
-        fail_body = partial(self._failures.fail_chord_body, OutgoingBatch(), call)
-        body = request.chord
         await ChordQueue(self._transport, str(request.group)).submit(
             OperationChannel(self._transport.channel, self._ownership.claim_for(call)),
             part,
-            body,
-            partial(self._send_chord_body, call, result),
-            lambda reason: fail_body(signature(body, app=self._app), ChordError(reason), []),
+            request.chord,
+            lambda header: self._with_body(
+                call, partial(self._send_chord_body, call, result, header)
+            ),
+            lambda reason: self._with_body(call, partial(self._fail_chord_body, call, reason)),
         )
 
-    async def _send_chord_body(
-        self, call: ReceivedCall, result: TaskResult, header: CompleteHeader
+    async def _with_body(
+        self, call: ReceivedCall, use: Callable[[Mapping[str, Any]], object]
     ) -> None:
-        request = call.request
+        assert call.request.chord is not None
+        decode = partial(decode_body, self._app)
+        await consume_body(self._transport, call.request.chord, decode, use)
+
+    async def _fail_chord_body(
+        self, call: ReceivedCall, reason: str, body: Mapping[str, Any]
+    ) -> None:
+        task = signature(body, app=self._app)
+        await self._failures.fail_chord_body(OutgoingBatch(), call, task, ChordError(reason), [])
+
+    async def _send_chord_body(
+        self,
+        call: ReceivedCall,
+        result: TaskResult,
+        header: CompleteHeader,
+        body: Mapping[str, Any],
+    ) -> None:
         if (failed := header.failed_part) is not None:  # it has run on a Celery worker
             value = follow_ups.decode_part(self._app, failed)
             meta = TaskMeta(failed.headers[TASK_ID_HEADER], states.FAILURE, value)
-            error = ChordError(
-                f"Dependency {meta.task_id} raised {printable(decoded_result(meta))!r}"
-            )
-            body = signature(request.chord, app=self._app)
-            await self._failures.fail_chord_body(OutgoingBatch(), call, body, error, [])
+            reason = f"Dependency {meta.task_id} raised {printable(decoded_result(meta))!r}"
+            await self._fail_chord_body(call, reason, body)
             return
-        batch = await call.build(self._app, partial(follow_ups.build_chord_body, header), result)
+        build = partial(follow_ups.build_chord_body, body, header)
+        batch = await call.build(self._app, build, result)
         await self._publisher.send_follow_ups(call, batch)
 
     def _next_attempt(self, request: Request, predicate: Retry) -> OutgoingBatch:

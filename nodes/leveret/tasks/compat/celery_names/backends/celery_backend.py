@@ -28,6 +28,7 @@ from kombu.exceptions import OperationalError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from leveret.client import NotFound, Unroutable
+from leveret.client.any_client import run_blocking
 from leveret.client.blocking import Deliveries
 from leveret.client.core.message import BaseMessage
 from leveret.extensions.key_watches import WATCHED_KEYS_MAX
@@ -79,6 +80,7 @@ from leveret.tasks.sending.chord_queue import (
     make_part,
 )
 from leveret.tasks.sending.planner import chord_parts_queue
+from leveret.tasks.sending.shared_body import consume_body
 from leveret.tasks.support.public_data import is_public, printable
 from leveret.tasks.transport.blocking_transport import BlockingTransport
 from leveret.tasks.transport.publish_planner import declare_once, declare_stream
@@ -591,12 +593,31 @@ class LeveretBackend(KeyValueStoreBackend):
             cause = self.exception_to_python(self._loads(failed))
             self._fail_for_dependency(request, failed.headers[TASK_ID_HEADER], cause)
             return
-        body = maybe_signature(request.chord, app=self.app)
-        try:
-            body.delay(header.values(self._loads))
-        except Exception as error:
-            log.exception("could not send the body of the chord %s", request.group)
-            self.chord_error_from_stack(body, ChordError(f"Callback error: {printable(error)!r}"))
+
+        def send(body: Any) -> None:
+            try:
+                body.delay(header.values(self._loads))
+            except Exception as error:
+                log.exception("could not send the body of the chord %s", request.group)
+                reason = ChordError(f"Callback error: {printable(error)!r}")
+                self.chord_error_from_stack(body, reason)
+
+        self._with_body(request, send)
+
+    def _with_body(self, request: Any, use: Callable[[Any], object]) -> None:
+        """Call `use` with the signature of the body of a chord that is ending."""
+        accept = serialization.prepare_accept_content(self.app.conf.accept_content)
+
+        def decode(message: BaseMessage) -> Any:
+            properties = message.properties
+            return serialization.loads(
+                message.body, properties.content_type, properties.content_encoding, accept=accept
+            )
+
+        def use_signature(body: Any) -> None:
+            use(maybe_signature(body, app=self.app))
+
+        run_blocking(consume_body(self._transport, request.chord, decode, use_signature))
 
     def _fail_for_dependency(self, request: Any, failed_id: str, cause: BaseException) -> None:
         self._fail_body(request, f"Dependency {failed_id} raised {printable(cause)!r}", cause)
@@ -606,7 +627,7 @@ class LeveretBackend(KeyValueStoreBackend):
             raise ChordError(reason) from cause  # noqa: TRY301
         except ChordError as error:
             log.exception("Chord %r raised: %r", request.group, printable(error))  # noqa: TRY401 - as in Celery
-            self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
+            self._with_body(request, partial(self.chord_error_from_stack, exc=error))
 
 
 def _key_of(id_: object) -> str:
