@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from librt.strings import BytesWriter, read_i16_be, read_u16_be, read_u32_be
+from librt.strings import (
+    BytesWriter,
+    read_i16_be,
+    read_u16_be,
+    read_u32_be,
+    read_u64_be,
+    write_u64_be,
+)
 
 from leveret.broker.queues.leader.chunk_unpacker import UNCOMPRESSED_BYTES_MAX
 from leveret.protocols.stream.frames import Publish
@@ -42,7 +49,7 @@ def decode_entries(
     length = 0
     total = 0
     for _ in range(count):
-        id_end = start = at + PUBLISHING_ID_BYTES
+        start = at + PUBLISHING_ID_BYTES
         if has_filter_values and start + 2 <= end:
             length = read_i16_be(data, start)
             start += 2 + max(length, 0)
@@ -62,12 +69,12 @@ def decode_entries(
             break
         if messages:
             total += messages
-            ids.write(data[at:id_end])
+            write_u64_be(ids, read_u64_be(data, at))
             entries.write(data[start:stop])
             if has_filter_values:
                 values.append(None if length < 0 else data[start - length : start].decode())
         else:
-            invalid.write(data[at:id_end])
+            write_u64_be(invalid, read_u64_be(data, at))
         at = stop
     size_bytes = _PUBLISH_HEADER_BYTES + at - first
     frame = Publish(
