@@ -3,6 +3,8 @@
 An editable installation has this file in site-packages, beside the binaries and a copy of their
 sources. In the checkout, a binary would hide each edit of its source. With the environment variable
 INTERPRETED=1, the sources run even if they haven't changed.
+
+PYTEST_DONT_REWRITE, or pytest would warn that this module was imported before its plugins.
 """
 
 # ruff: noqa: ANN001, ANN202, PLC0415, PTH118, PTH120, PTH123 - each start of Python pays for imports
