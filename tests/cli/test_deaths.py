@@ -143,7 +143,7 @@ def test_a_task_that_kills_its_process_fails_and_all_others_are_done(farm):
 def test_a_task_does_not_run_again_if_its_caller_has_the_result(farm, name):
     Path("slow.py").write_text(
         "import time\n"
-        "from leveret.tasks.worker import direct_reply\n"
+        "from leveret.tasks.worker.reporting import direct_reply\n"
         "from leveret.tasks.worker.pools import thread_pool\n"
         "from leveret.tasks.worker.intake.prefetch import AdaptivePrefetch\n"
         "from leveret.tasks.worker.attempts.crash_journal import CrashJournal\n"
