@@ -683,7 +683,9 @@ class Beat:
                 return
             marker = key.sent_marker_batch(batch.messages[-1], found)
         if own_id and self.app.has_results:
-            await CallStart(self.app, numbers_in(batch), is_committed=True).announce_async()
+            batch.own_ids = numbers_in(batch)
+            batch.is_committed = True  # nobody could be told of a refusal
+            await CallStart(self.app, batch).announce_async()
         publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
         notify_published = after_publish_notifier(batch)
         events = OutgoingBatch(sent_events(self.app, batch.messages))

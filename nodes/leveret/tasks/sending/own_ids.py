@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from leveret.extensions.revocations import LookedUp, LookUp
 from leveret.task_protocol import clock, states
 from leveret.task_protocol.ids import is_generated_id, is_own_id
-from leveret.task_protocol.lifetimes import keep_header
+from leveret.task_protocol.lifetimes import NO_END_HEADER, keep_header
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report, ResultReader
 from leveret.task_protocol.results import (
@@ -139,13 +139,14 @@ class _Earlier:
 class CallStart:
     """Makes the calls of one batch the latest with their IDs.
 
-    is_committed: an outbox sends them, perhaps again, and their caller can't be refused any more.
+    A committed batch may be sent again, and its caller can't be refused any more.
     """
 
-    def __init__(self, app: App, numbers: Mapping[str, int], *, is_committed: bool = False) -> None:
+    def __init__(self, app: App, batch: OutgoingBatch) -> None:
         self._app = app
-        self._numbers = numbers
-        self._is_committed = is_committed
+        self._calls = batch.messages
+        self._numbers = batch.own_ids or {}
+        self._is_committed = batch.is_committed
         self._earlier: dict[str, _Earlier] = {}
 
     def announce(self) -> None:
@@ -216,7 +217,8 @@ class CallStart:
     async def _build_states(self, channel: OperationChannel) -> OutgoingBatch:
         revoked = await _find_revoked(channel, self._earlier)
         conf = self._app.conf
-        headers = keep_header(conf.result_expires)
+        call_headers = (call.properties.headers or {} for call in self._calls)
+        ignored_ids = {str(one.get("id")) for one in call_headers if one.get("ignore_result")}
         batch = OutgoingBatch()
         for id_, earlier in self._earlier.items():
             number = self._numbers[id_]
@@ -227,6 +229,9 @@ class CallStart:
                 is_new = True
             if is_new and number > earlier.report.call_number and id_ not in revoked:
                 meta = TaskMeta(id_, call_number=number)
+                headers = keep_header(conf.result_expires)
+                if id_ in ignored_ids:
+                    headers[NO_END_HEADER] = True
                 batch.messages.append(
                     state_message(
                         meta, RESULT_STREAM, id_, conf.result_serializer, run_headers=headers

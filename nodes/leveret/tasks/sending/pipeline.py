@@ -170,7 +170,7 @@ class Pipelined(Destination):
         call = self._encode(batch, result)
         if batch.own_ids:
             self._report()
-            start = CallStart(app, batch.own_ids)
+            start = CallStart(app, batch)
             start.announce()
             with start.sending():
                 self._add(call)
@@ -185,7 +185,7 @@ class Pipelined(Destination):
         call = self._encode(batch, result)
         if batch.own_ids:
             self._report()
-            start = CallStart(app, batch.own_ids)
+            start = CallStart(app, batch)
             await start.announce_async()
             with start.sending():
                 await self._add_async(call)

@@ -153,7 +153,7 @@ class Sender:
         batch.messages += sent_events(self._app, batch.messages)
         notify_published = after_publish_notifier(batch)
         if batch.own_ids and transport is None:
-            start = CallStart(self._app, batch.own_ids, is_committed=batch.is_committed)
+            start = CallStart(self._app, batch)
             start.announce()
             with start.sending():
                 self._app._transports.for_thread().send(batch)
@@ -166,7 +166,7 @@ class Sender:
         batch.messages += sent_events(self._app, batch.messages)
         notify_published = after_publish_notifier(batch)
         if batch.own_ids:
-            start = CallStart(self._app, batch.own_ids)
+            start = CallStart(self._app, batch)
             await start.announce_async()
             with start.sending():
                 await self._app._transports.for_loop().send_async(batch)
