@@ -61,6 +61,7 @@ from leveret.management.operations.task_index import StepTaskIndex
 from leveret.management.operations.task_queues import TaskQueues
 from leveret.management.task_services.abandoned_chords import ChordCleaner
 from leveret.management.task_services.revocations.confirmation import report_when_confirmed
+from leveret.management.task_services.revocations.deleted_calls import end_calls
 from leveret.management.task_services.revocations.requests import serve_revocations
 from leveret.management.task_services.waiting_calls.requests import ClusterKeyInspector
 from leveret.management.task_services.workflows.cleaner import RunCleaner
@@ -737,6 +738,7 @@ def _build_context(
         task_queues=(task_queues := TaskQueues(services)),
         step_tasks=StepTaskIndex(services, task_queues),
         calls=CallIndex(services, task_queues),
+        end_deleted_calls=lambda queue, calls: end_calls(context, queue, calls),
         endpoints=endpoints,
     )
     services.serve_revocations = partial(serve_revocations, context)

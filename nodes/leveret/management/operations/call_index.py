@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import trio
 
 from leveret.actors import paced
@@ -50,6 +51,17 @@ def keys_of(header: bytes) -> list[str]:
             if isinstance(stamps := HeaderEditor(header).get(STAMPS_HEADER), dict):
                 keys += stamp_keys(stamps)
     return keys
+
+
+class DeletedCall(msgspec.Struct, array_like=True):
+    """A call whose message is deleted.
+
+    is_awaited: whether it gets an end even if it has no stored state.
+    """
+
+    id: str
+    name: str
+    is_awaited: bool
 
 
 @dataclass(slots=True)

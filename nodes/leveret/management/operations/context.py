@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from leveret.broker.connections.protocol_handler import ProtocolHandler
     from leveret.broker.directory import ActorDirectory
     from leveret.catalog import Catalog
+    from leveret.catalog.model import Queue
     from leveret.consensus import Group, Replicas, StateMachine
     from leveret.links.manager import LinkManager
     from leveret.node.alarms import Alarms
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
     from leveret.storage import Disk, Journal, Scrubber
     from leveret.transport import Identity, Peers
 
-    from .call_index import CallIndex
+    from .call_index import CallIndex, DeletedCall
     from .cluster_rpc import ClusterRpc
     from .problem_state import ProblemState
     from .replies import NodePhase
@@ -143,6 +144,8 @@ class NodeContext:
     cancelled_runs: RunRequests = field(default_factory=RunRequests)
     """The runs whose wake-ups should overtake the others, in the queues that this node leads."""
     calls: CallIndex
+    end_deleted_calls: Callable[[Queue, Sequence[DeletedCall]], Awaitable[None]]
+    """Stores an end for calls whose messages an operator has deleted from a queue."""
     endpoints: Endpoints
     phase: NodePhase = "starting"
     has_run_before: bool = False

@@ -29,20 +29,17 @@ from leveret.broker.queues.actions.operator_actions import (
 from leveret.broker.queues.actions.peek import ListDelayed
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import QueueAccess, check_tag
+from leveret.management.operations.call_index import DeletedCall
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
 from leveret.management.operations.table import current_principal
-from leveret.management.task_services.revocations.deleted_calls import (
-    DeletedCall,
-    end_calls,
-    read_calls,
-)
 from leveret.node.definitions.json_tables import arguments_as_json
 from leveret.node.plurals import Count, were
 
+from .deleted_calls import read_calls
 from .leaders import call_queue_leader, find_queue, run_as_leader
 from .listing import confirm_if_system_queue, list_queues
 
@@ -166,7 +163,7 @@ async def cancel_delayed(
     total = 0
     while True:
         done = await call_queue_leader(context, found, cancel_local_delayed, sequence=sequence)
-        await end_calls(context, found, done.calls)
+        await context.end_deleted_calls(found, done.calls)
         total += done.messages
         if done.messages < CANCEL_MESSAGES_MAX:
             break
@@ -253,7 +250,7 @@ async def discard_messages(
     _check_selection_size(sequences)
     found = await find_queue(context, vhost, queue)
     done = await call_queue_leader(context, found, discard_local_messages, sequences=sequences)
-    await end_calls(context, found, done.calls)
+    await context.end_deleted_calls(found, done.calls)
     return DeletedCount(messages=done.messages)
 
 

@@ -33,7 +33,6 @@ from leveret.management.operations.queues.messages import (
     MessageInfo,
     describe_messages,
 )
-from leveret.management.task_services.revocations.deleted_calls import end_calls
 from leveret.node.configuration.units import SECONDS, SIZE
 from leveret.node.plurals import Count, agree, were
 
@@ -258,7 +257,7 @@ async def search_local_queue(
             deletion = await discard_local_messages(context, uid, sequences)
             changed += deletion.messages
             if queue is not None:
-                await end_calls(context, queue, deletion.calls)
+                await context.end_deleted_calls(queue, deletion.calls)
         elif sequences and destination is not None:
             moved = await move_local_messages(
                 context, uid, destination, len(sequences), sequences=sequences

@@ -4,68 +4,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
-import msgspec
-
-from leveret.actors import paced
-from leveret.amqp import Properties
-from leveret.amqp.errors import AmqpError
-from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
 from leveret.catalog.model import Queue
+from leveret.management.operations.call_index import DeletedCall
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
-from leveret.management.operations.queues.leaders import run_as_leader
 from leveret.task_protocol import states
-from leveret.task_protocol.histories.names import is_history_queue
 
 from .confirmation import read_states
 from .store import RevocationStore
-from .waiting_calls import STEP_MESSAGES, find_calls
+from .waiting_calls import find_calls
 
 log = logging.getLogger("leveret.management")
 
 STEP_CALLS: Final = 1_000
-
-
-class DeletedCall(msgspec.Struct, array_like=True):
-    """A call whose message is deleted.
-
-    is_awaited: whether it gets an end even if it has no stored state.
-    """
-
-    id: str
-    name: str
-    is_awaited: bool
-
-
-async def read_calls(
-    context: NodeContext, uid: int, sequences: Sequence[int]
-) -> dict[int, DeletedCall]:
-    """Return the calls among some messages of a queue that this node leads, by their numbers."""
-    queue = context.catalog.model.queue_by_uid(uid)
-    calls: dict[int, DeletedCall] = {}
-    if queue is None or not RevocationStore(context, queue.vhost).keeps_results:
-        return calls
-    for start in range(0, len(sequences), STEP_MESSAGES):
-        peek = PeekSequences(sequences[start : start + STEP_MESSAGES], body_bytes=0)
-        async for message in paced(await run_as_leader(context, uid, peek)):
-            with suppress(AmqpError):
-                if (call := _call_in(message)) is not None:
-                    calls[message.sequence] = call
-    return calls
-
-
-def _call_in(message: PeekedMessage) -> DeletedCall | None:
-    properties = Properties.decode(message.header)
-    headers = properties.headers or {}
-    id_ = properties.correlation_id
-    is_call = bool(id_ and headers.get("task")) and headers.get("id") == id_
-    if not is_call or is_history_queue(properties.reply_to or ""):  # a run notices a lost step
-        return None
-    is_awaited = message.place == "delayed" and not headers.get("ignore_result")
-    return DeletedCall(str(id_), str(headers["task"]), is_awaited)
 
 
 async def end_calls(context: NodeContext, queue: Queue, calls: Sequence[DeletedCall]) -> None:
