@@ -152,12 +152,28 @@ def batch(items):
 @app.workflow(name="flow")
 async def workflow(flow, how):
     local = watch(f"flow {how}: local variable", Text())
-    await flow.call(step, "success")
+    watch(f"flow {how}: history", flow._replay.history)
+
+    @flow.query
+    def size():
+        return len(local)
+
+    await flow.call(step, watch(f"flow {how}: argument", Text("success")))
     await flow.call(async_step, "success")
     await flow.call(plain.s(how="success", document=""))
     for function in step, async_step:
         with suppress(LookupError):
             await flow.call(function, "failure")
+    with suppress(Exception):
+        await flow.with_options(retries=1, backoff=0.01).call(step, "failure")
+    with suppress(Exception):
+        await flow.with_options(timeout=0.1).call(step, "slow")
+    with suppress(Exception):
+        async with flow.open_nursery() as nursery:
+            nursery.start_soon(flow.sleep, 3600)
+            nursery.start_soon(flow.call, step, "failure")
+    async with flow.open_nursery() as nursery:
+        nursery.start_soon(flow.sleep, 1.5)  # long enough for the run to leave the worker
     if how == "failure":
         raise LookupError
     if how == "cancel":
@@ -168,7 +184,9 @@ async def workflow(flow, how):
 
 def step(how):
     local = watch(f"step {how}: local variable", Text())
-    if how == "failure":
+    if how == "slow":
+        time.sleep(0.3)
+    if how != "success":
         raise LookupError
     return local
 

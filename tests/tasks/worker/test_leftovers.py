@@ -30,12 +30,13 @@ def alive(folder):
     [
         ("", "run_calls(plain); run_batches()"),
         ("", "run_calls(on_asyncio); run_calls(on_trio)"),
+        ("", "run_workflows()"),
         ("--pool processes", "run_calls(plain); run_batches()"),
         ("--as-celery --pool threads", "run_calls(plain)"),
         ("--as-celery --pool solo", "run_calls(plain)"),
         ("--as-celery --pool gevent", "run_calls(plain)"),
     ],
-    ids=["threads", "async", "processes", "celery threads", "solo", "gevent"],
+    ids=["threads", "async", "workflows", "processes", "celery threads", "solo", "gevent"],
 )
 def test_nothing_of_a_finished_call_stays(celery_project, options, calls):
     folder = celery_project.folder

@@ -53,6 +53,7 @@ from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.execution.runner import unstorable_result_error
 from leveret.tasks.execution.validation import convert_arguments
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.support.frames import clear_frames
 from leveret.tasks.transport.async_transport import AsyncTransport
 
 from . import messages, progress
@@ -218,6 +219,14 @@ class WorkflowActivation:
         idle_ms = now_ms - last_record.at_ms
         timers_ms = (one.due_ms - now_ms for one in history.step_events if one.due_ms > now_ms)
         return max(min(idle_ms // 2, KEY_CHECK_DELAY_MAX_MS, *timers_ms), KEY_CHECK_DELAY_MIN_MS)
+
+    def release(self) -> None:
+        """Break the reference cycles of an ended activation, so that it is freed at once."""
+        if self.steps is not None:
+            self.steps.release()
+            self.steps = None
+        self._replay.release()
+        clear_frames(error for error in (self._pause_error, self.reader.error) if error is not None)
 
     async def ack_wakeup(self, wakeup: DeliveredRecord) -> None:
         """Acknowledge a wake-up. Each retry of a function makes one count as retried."""
@@ -472,6 +481,7 @@ class WorkflowActivation:
             if reader.must_release_run:
                 steps.withdraw_waiting_functions()
             if not steps.running_action_count:  # their results still count
+                steps.release()
                 self.steps = None
                 return handled_wakeups
             while steps.running_function_count and reader.unread_messages:

@@ -100,19 +100,26 @@ class Attempt:
         self._scope = trio.CancelScope(deadline=self._deadline)
         workflow, run_id = names.split_history_queue_name(writer.run)
         self._stored_run_id = run_id
-        self._context = StepContext(
-            workflow,
-            unscoped_id(tenant, run_id),
-            key,
-            number,
+        self._workflow_name = workflow
+        self._key = key
+        self._number = number
+        self._on_progress = on_progress
+
+    def _make_context(self) -> StepContext:
+        """Return what the function sees. It refers to the attempt, which must not keep it."""
+        return StepContext(
+            self._workflow_name,
+            unscoped_id(self._tenant, self._stored_run_id),
+            self._key,
+            self._number,
             lambda: self._should_stop,
             partial(self._call_on_trio, self._expect_heartbeat),
-            lambda info: self._call_on_trio(partial(on_progress, info)),
+            lambda info: self._call_on_trio(partial(self._on_progress, info)),
         )
 
     def running_work(self) -> RunningWork | None:
         """Describe the attempt, unless it still waits for a thread."""
-        queue = names.wakeup_queue_name(self._context.workflow)
+        queue = names.wakeup_queue_name(self._workflow_name)
         report = WorkReport(HANGING_STEP, queue, self._step.name, self._stored_run_id)
         return RunningWork(self, report, self._heartbeat_count) if self._has_begun else None
 
@@ -170,7 +177,7 @@ class Attempt:
             return value
         self._should_stop = True
         self._given_up_with = self._stop_error()
-        raise self._given_up_with
+        raise self._stop_error()  # its traceback refers to the attempt
 
     def _stop_error(self) -> Exception:
         """Return the error of an attempt that was stopped from outside."""
@@ -215,7 +222,7 @@ class Attempt:
         """
         self._begin()
         options = self._step.options
-        context = self._context
+        context = self._make_context()
         call = self._call
         if options.timeout_s is not None or options.heartbeat_timeout_s is not None:
             self._call_on_trio(self._start_timeouts)
@@ -248,6 +255,7 @@ class Attempt:
         finally:
             state, value = self._outcome(results, error)
             signals.task_postrun.send(task, **fields, retval=value, state=state)
+            del value, error  # an error's traceback keeps this frame
             running_function.reset(step_token)
             current_call.reset(call_token)
 

@@ -6,7 +6,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager
 from threading import get_ident
-from typing import Any, Final
+from typing import Any, Final, ParamSpec, TypeVar
+from weakref import WeakMethod
 
 from outcome import Error, Value
 
@@ -53,6 +54,8 @@ from .stored.plain_values import ValueForm
 UNSENT_PROGRESS_MAX: Final = 100
 WARNINGS_MAX: Final = 10
 """The number of steps with changed arguments that are reported for one run."""
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class Replay:
@@ -66,8 +69,8 @@ class Replay:
         self, history: History, conf: Configuration, *, is_strict: bool | None = False
     ) -> None:
         self.history = history
-        self.scheduler = BranchScheduler(self._follows_rule)
-        self.direct_sends = DirectSends(history, self.scheduler, self._report_changed_send)
+        self.scheduler = BranchScheduler(_weakly(self._follows_rule))
+        self.direct_sends = DirectSends(history, self.scheduler, _weakly(self._report_changed_send))
         self.now_ms = 0
         """The time of the latest record."""
         self.query_handlers: dict[str, Callable[..., object]] = {}
@@ -94,7 +97,7 @@ class Replay:
         self._accept = serialization.content_types(
             [*conf.accept_content, *(conf.result_accept_content or ())]
         )
-        self._value_form = ValueForm(history, self._store_version)
+        self._value_form = ValueForm(history, _weakly(self._store_version))
         self._applied_count = 0
         self._unread_versions: set[str] = set()
         self._last_used_position = -1
@@ -122,7 +125,7 @@ class Replay:
         events = self.history.events
         assert start_record is not None
         self.now_ms = start_record.at_ms
-        self._key_version = histories.KeyVersion(self.history, self._store_version)
+        self._key_version = histories.KeyVersion(self.history, _weakly(self._store_version))
         for event in events:
             if event.epoch and isinstance(event, StepRecord):
                 self._last_step_position = max(self._last_step_position, _used_position(event))
@@ -152,6 +155,13 @@ class Replay:
         """Unload the code. Its `finally` blocks run, but send nothing."""
         self.direct_sends.may_send = False
         self._run_code(self.scheduler.close)
+
+    def release(self) -> None:
+        """Break the reference cycles of a closed replay, so that its history is freed at once."""
+        self.scheduler.release()
+        self.query_handlers.clear()
+        self.unstored_refusals.clear()
+        self.tried_error = None
 
     def _run_code(self, function: Callable[..., None], *args: object) -> None:
         """Call a function that executes the workflow's code."""
@@ -273,6 +283,7 @@ class Replay:
             yield spare
         finally:
             spare.close()
+            spare.release()
 
     def _apply_signal(self, signal: Signal) -> None:
         report = self._report_about(signal)
@@ -438,3 +449,15 @@ def _has_version(written: Record, name: str) -> bool:
     if name in RULES:
         return histories.knows_rules(written)
     return bool(written.versions) and name in written.versions.split("\n")
+
+
+def _weakly(method: Callable[P, T]) -> Callable[P, T]:
+    """Return a callback for a part of a replay, which must not keep the replay alive."""
+    reference = WeakMethod(method)
+
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        bound = reference()
+        assert bound is not None, "only a replay runs its parts"
+        return bound(*args, **kwargs)
+
+    return call

@@ -19,6 +19,7 @@ from typing import Any, Final, Literal
 from outcome import Error, Outcome, Value
 
 from leveret.task_protocol.histories.records import Signal, StepRecord
+from leveret.tasks.support.frames import clear_frames
 from leveret.tasks.support.public_data import printable
 
 from . import diagnostics
@@ -197,6 +198,8 @@ class BranchScheduler:
         self._ready_branches: deque[tuple[Branch, Outcome[Any]]] = deque()
         self._root: Branch | None = None
         self.live_branches: dict[Branch, None] = {}
+        self._errors: list[BaseException] = []
+        """The errors that have passed through the code, and so keep its frames."""
 
     # Methods that apply history records
 
@@ -269,6 +272,13 @@ class BranchScheduler:
         for branch in reversed(self.live_branches):
             with suppress(Exception):  # raised if a `finally` block awaits a step
                 branch.coroutine.close()
+
+    def release(self) -> None:
+        """Forget the closed branches and their steps, which refer back to the scheduler."""
+        clear_frames(self._errors)
+        for branch in self.live_branches:
+            branch.on_done = lambda *_: None  # a nursery and its branches keep each other
+        BranchScheduler.__init__(self, self.follows_rule)
 
     # Methods that the workflow's code calls through `Flow` and `Nursery`
 
@@ -456,6 +466,8 @@ class BranchScheduler:
                 continue  # the signal was set aside
             branch, result = self._ready_branches.popleft()
             self.current_branch = branch
+            if isinstance(result, Error):
+                self._errors.append(result.error)
             try:
                 awaited: object = result.send(branch.coroutine)  # type: ignore[arg-type]  # it has the methods
             except StopIteration as end:
@@ -482,6 +494,8 @@ class BranchScheduler:
 
     def _finish_branch(self, branch: Branch, result: Outcome[Any]) -> None:
         del self.live_branches[branch]
+        if isinstance(result, Error):
+            self._errors.append(result.error)
         branch.on_done(branch, result)
 
     def _suspend(self, branch: Branch, awaited: object) -> None:

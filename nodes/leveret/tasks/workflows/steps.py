@@ -49,6 +49,7 @@ from leveret.tasks.protocol import message
 from leveret.tasks.protocol.batch import OutgoingMessage
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
+from leveret.tasks.support.frames import clear_frames
 from leveret.tasks.support.public_data import printable
 
 from . import calls, messages, progress
@@ -213,6 +214,10 @@ class StepExecutor:
         """Leave the functions that still wait for a thread to the run's next worker."""
         for attempt in self._attempts.values():
             attempt.withdraw()
+
+    def release(self) -> None:
+        """Break the reference cycles of an executor whose actions have ended."""
+        self._last_action.clear()
 
     def _notify_attempts(self) -> None:
         for step, attempt in self._attempts.items():
@@ -392,6 +397,7 @@ class StepExecutor:
                 self._acting_steps[step] = True
             elif not attempt.is_abandoned:
                 await self._record_failed_attempt(step, original_error(raised))
+            clear_frames([raised])
         else:
             try:
                 await self.record_result(step, TaskMeta("", states.SUCCESS, value))

@@ -314,6 +314,7 @@ class WakeupConsumer:
                 return
             finally:
                 del self._activations[run]
+                activation.release()
             if pause_s is None or self._has_backlog():
                 break
             await trio.sleep(pause_s)
