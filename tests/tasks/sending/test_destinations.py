@@ -6,7 +6,7 @@ from contextvars import copy_context
 import pytest
 import trio
 
-from leveret.tasks import App, chord, group
+from leveret.tasks import App, Task, chain, chord, current_app, group, shared_task
 from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.sending.destinations import Capture, Destination, OutboxRow
 from leveret.tasks.transport.transports import Transports
@@ -93,3 +93,31 @@ def test_a_collector_takes_only_the_calls_that_its_owner_will_send(collector):
     inner.run(hook).run(own.send_task, "feed")
     assert outer.apps == [other, own]
     assert not inner.batch.messages
+
+
+class Overriding(Task):
+    def apply_async(self, *args, **options):
+        return super().apply_async(*args, **options)
+
+
+@pytest.mark.parametrize("canvas", [chain, group])
+def test_a_shared_tasks_own_method_sends_to_the_app_of_its_canvas(canvas, monkeypatch):
+    monkeypatch.setattr("leveret.tasks.app.base._shared_tasks", {})
+    shared_task(base=Overriding, name="graze")(lambda *_: None)
+    own = App("own")
+    App("current")
+    outer = Recorder()
+
+    outer.run(canvas(own.signature("graze"), own.signature("graze"), app=own).delay)
+
+    assert outer.apps == [own]
+
+
+def test_a_capture_recognizes_its_app_behind_the_proxy():
+    own = App("own")
+    outer = Recorder()
+    inner = outer.run(Capture, current_app, OutgoingBatch())
+
+    inner.run(own.send_task, "feed")
+
+    assert (outer.apps, len(inner.batch.messages)) == ([], 1)

@@ -36,6 +36,7 @@ from leveret.tasks.execution.runner import Replaced
 from leveret.tasks.execution.validation import with_pydantic_validation
 from leveret.tasks.sending.canvas import chain, chunks, ends_in_group, xmap, xstarmap
 from leveret.tasks.sending.checks import check_call, round_trip_arguments
+from leveret.tasks.sending.destinations import current_destination
 from leveret.tasks.sending.message_groups import check_task_limits
 from leveret.tasks.sending.options import check_time_limits
 from leveret.tasks.sending.outbox.on_commit import send_on_commit
@@ -67,7 +68,7 @@ class _AppAttribute:
 
     def __get__(self, task: Any, owner: Any) -> App:
         app: App | None = (owner if task is None else task)._app
-        return current_app() if app is None else app
+        return current_destination.get().default_app() if app is None else app
 
 
 class Task(RunnableTask[P, R, T]):

@@ -19,7 +19,7 @@ from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.protocol.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.results.reader import StateDestination
 from leveret.tasks.support import tenants
-from leveret.tasks.support.current import current_call
+from leveret.tasks.support.current import current_app, current_call
 from leveret.tasks.transport.given_connections import other_urls, transport_to, without_connection
 
 from . import unique
@@ -59,6 +59,11 @@ class Destination(StateDestination):
     def for_app(self, app: App) -> Destination:
         """Return the destination that takes an app's messages while this one is current."""
         return self
+
+    def default_app(self) -> App:
+        """Return the app that sends the calls of a shared task, which has none of its own."""
+        app: App = current_app()
+        return app
 
     def for_connection(
         self, app: App, call: Signature, options: Mapping[str, Any]
@@ -221,7 +226,8 @@ class Collector(Destination):
                 self._is_open = False
 
     def for_app(self, app: App) -> Destination:
-        return self if app is self._app and self._is_open else self._for_other_apps.for_app(app)
+        is_own = app == self._app  # either may be the proxy `current_app`
+        return self if is_own and self._is_open else self._for_other_apps.for_app(app)
 
     def for_connection(
         self, app: App, call: Signature, options: Mapping[str, Any]
@@ -265,6 +271,9 @@ class Capture(Collector):
     """
 
     starts_calls = False
+
+    def default_app(self) -> App:
+        return self._app if self._is_open else self._for_other_apps.default_app()
 
     def parent(self) -> None:
         return None
