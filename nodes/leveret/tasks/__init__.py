@@ -58,6 +58,7 @@ from . import (  # type: ignore[attr-defined]  # noqa: E402, F401
     messaging,
     registry,
     result,
+    utils,
 )
 
 _use_public_paths()

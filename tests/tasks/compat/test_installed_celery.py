@@ -310,3 +310,25 @@ def test_a_result_backend_of_the_project_gets_a_warning(app, caplog):
 
     [message] = caplog.messages
     assert re.search("proj.backends.JobBackend.*keep Celery's worker", message)
+
+
+@pytest.mark.slow
+def test_celerys_helpers_are_attributes_without_an_import_of_their_own():
+    program = """
+        import celery
+
+        helpers = celery.utils
+        print(helpers.log.get_task_logger("sow").name, helpers.nodenames.nodename("a", "b"))
+        helpers.graph.DependencyGraph, helpers.time.timezone
+    """
+    assert run(program, before=HIDE_CELERY) == "sow a@b"
+
+
+@pytest.mark.slow
+def test_loggers_have_the_names_that_programs_configure():
+    program = """
+        import logging
+
+        print(*logging.root.manager.loggerDict)
+    """
+    assert {"leveret.tasks.result", "leveret.tasks.runtime.current"} <= set(run(program).split())

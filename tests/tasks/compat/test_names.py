@@ -6,6 +6,7 @@ import re
 import socket
 import threading
 from contextlib import suppress
+from typing import get_type_hints
 
 import pytest
 
@@ -362,3 +363,8 @@ def test_results_know_which_came_of_which(app):
     written = io.StringIO()
     graph.to_dot(written)
     assert '"1" -> "2"' in written.getvalue()
+
+
+@pytest.mark.parametrize("entity", [Exchange, Queue])
+def test_the_annotations_of_queues_and_exchanges_can_be_resolved(entity):
+    assert get_type_hints(entity)["durable"] is bool

@@ -4,7 +4,8 @@
 too, so an existing `task_queues` setting works unchanged.
 """
 
-from __future__ import annotations
+# Annotations are evaluated here, because `Queue` and `Exchange` get another `__module__`, in which
+# `typing.get_type_hints` wouldn't find their names.
 
 import copy
 import fnmatch
@@ -180,7 +181,7 @@ class Queue(_Entity):
     """Accepted for compatibility with kombu. Workers ignore it and always acknowledge tasks."""
     no_declare: bool = False
     """Accepted for compatibility with kombu. Workers ignore it and always declare their queues."""
-    fallback: Queue | None = field(default=None, repr=False, compare=False)
+    fallback: "Queue | None" = field(default=None, repr=False, compare=False)
     """What to declare instead if the queue or its exchange already exists with another type."""
 
     attrs: ClassVar[tuple[tuple[str, None], ...]] = ()
@@ -362,7 +363,7 @@ def _with_types(queue: Queue, queue_type: str | None, exchange_type: str | None 
 class Routes:
     """An app's queues, and the rules that route tasks to them."""
 
-    def __init__(self, conf: Configuration, dialect: dialects.Dialect | None = None) -> None:
+    def __init__(self, conf: "Configuration", dialect: dialects.Dialect | None = None) -> None:
         self._conf = conf
         self.dialect = dialect or dialects.current
         self.default = self._make_queue(

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from leveret.tasks.execution.runnable import RunnableTask
     from leveret.tasks.transport import Endpoint
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("leveret.tasks.result")
 
 T = TypeVar("T")
 A = TypeVar("A")

@@ -27,7 +27,7 @@ __all__ = [
     "set_default_factory",
 ]
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("leveret.tasks.runtime.current")
 
 current_call: Final[ContextVar[tuple[RunnableTask[..., Any, Any], Request] | None]] = ContextVar(
     "running", default=None

@@ -8,6 +8,8 @@ from leveret.task_protocol.ids import new_id
 from leveret.tasks.app.task_logger import LOG_LEVELS
 from leveret.tasks.protocol.worker_names import nodename, nodesplit, worker_direct
 
+# As in Celery, these modules are attributes of the package.
+from . import graph, log, nodenames, time  # noqa: F401
 from .functional import chunks, memoize, noop
 from .imports import (
     gen_task_name,
