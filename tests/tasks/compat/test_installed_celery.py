@@ -148,7 +148,7 @@ def test_without_celery_our_own_helpers_are_used():
 
     modules, error = run(program, before=HIDE_CELERY).splitlines()
 
-    assert "leveret.tasks.backends.base leveret.tasks.utils.text" == modules
+    assert "leveret.tasks.app.backend leveret.tasks.utils.text" == modules
     assert re.search(f"imports celery.worker.consumer.*{WAY_OUT}", error)
 
 
