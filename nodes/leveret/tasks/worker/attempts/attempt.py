@@ -78,6 +78,7 @@ class ReceivedCall:
         the task then raises `Ignore`."""
         self.unsent: UnsentBytes | None = None
         """Counts what the call has produced, once it may start."""
+        self._is_counted = False
         self.owes_follow_ups = True
         """False if a call must report a failure after its follow-ups were sent or given up."""
 
@@ -89,6 +90,7 @@ class ReceivedCall:
     def add_unsent(self, size: int) -> None:
         """Count bytes that wait for the broker. Any thread may call this."""
         if self.unsent is not None:
+            self._is_counted = True  # first, so that `release` either sees this or prevents it
             self.unsent.add(self, size)
 
     def remove_unsent(self, size: int | None = None) -> None:
@@ -220,7 +222,8 @@ class Attempt(ReceivedCall):
         """Let go of the call, which has left the worker."""
         self.committed_result = None
         release_call(self.request)
-        self.remove_unsent()
+        if self._is_counted:
+            self.remove_unsent()
 
     def on_end_stored(self) -> None:
         """Let the worker acknowledge the attempt's cancel, if there is one."""
