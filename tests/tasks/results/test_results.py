@@ -1,11 +1,12 @@
 """What a result tells beside its value."""
 
+from contextlib import closing
+
 import pytest
 import trio
 import trio.lowlevel
 
-from leveret.tasks import AsyncResult, chain, current_app, current_task, group, states
-from leveret.tasks.app import App
+from leveret.tasks import App, AsyncResult, chain, current_app, current_task, group, states
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.result import GroupResult
 from leveret.testing.tasks import worker
@@ -185,3 +186,18 @@ def test_a_late_state_does_not_hide_the_success_after_a_long_history(leveret_blo
             writer.backend.store_result("task", 1, state)
 
         assert "SUCCESS" == reader.AsyncResult("task").state
+
+
+@pytest.mark.parametrize("has_connected", [False, True])
+def test_a_second_app_reads_the_result_of_the_first_ones_call(
+    app, leveret_blocking_broker, has_connected
+):
+    app.conf.broker_url = leveret_blocking_broker.url
+    other = App("other", broker=app.conf.broker_url, backend="rpc://", set_as_current=False)
+    with closing(app), closing(other):
+        result = app.send_task("farm.add")
+        app.backend.store_result(result.id, 4, "SUCCESS")
+        if has_connected:
+            assert "PENDING" == other.AsyncResult("another call").state
+
+        assert "SUCCESS" == other.AsyncResult(result.id).state

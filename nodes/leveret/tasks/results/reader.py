@@ -51,7 +51,7 @@ from leveret.tasks.support.async_bridge import await_future, run_in_thread
 from .cache import SMALL_RESULT_BYTES_MAX, ResultCache, state_message, unreadable_end
 from .direct_reply import result_store_wait_s
 from .end_refresh import EndRefresher
-from .queue import DELETE_HEADER, choose_result_queue
+from .queue import DELETE_HEADER, ResultQueue, choose_result_queue
 from .state_listeners import RECENT_STATES, AwaitedTask, FollowedTask
 from .store import (
     StoredMessages,
@@ -103,6 +103,7 @@ class Results:
         """Returns where the current code's messages go."""
         self._app = app
         self._transports = transports
+        self._has_begun_receiving = False
         self._end_refresher = EndRefresher(self.has_stale_end)
         self._enabled_by: tuple[object, bool] = None, False
         """The last seen value of `result_backend`, and whether that value enables results."""
@@ -156,7 +157,15 @@ class Results:
 
     def is_pushed(self, task_id: str) -> bool:
         """Return whether all of a task's states reach the cache by themselves."""
+        if not self._has_begun_receiving:
+            return False
         return is_own_id(task_id) and not self.cache.may_have_missed(task_id)
+
+    def _on_receiving(self, transport: Transport, queue: ResultQueue) -> None:
+        if queue.is_stream and not self._has_begun_receiving:
+            self.cache.mark_gap()  # another app of this process may have made calls
+        self._has_begun_receiving = True
+        transport.result_queues[os.getpid()] = queue
 
     def _receive_in_thread(self) -> str:
         with self._transports.lock:
@@ -165,7 +174,7 @@ class Results:
                 has_stream = transport.supports_result_stream
                 queue = choose_result_queue(self._app.conf, supports_result_stream=has_stream)
                 transport.consume_results(queue, self.take_reply, partial(self._on_lost, transport))
-                transport.result_queues[os.getpid()] = queue
+                self._on_receiving(transport, queue)
             return queue.queue.name
 
     async def receive_in_loop(self, transport: LoopTransport) -> None:
@@ -175,7 +184,7 @@ class Results:
         has_stream = transport.inner.connection.capabilities.is_leveret
         queue = choose_result_queue(self._app.conf, supports_result_stream=has_stream)
         await transport.consume_results(queue, self.take_reply, partial(self._on_lost, transport))
-        transport.result_queues[os.getpid()] = queue
+        self._on_receiving(transport, queue)
         if has_stream:
             transport.start_operation(start_index)
 
