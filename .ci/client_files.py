@@ -38,7 +38,7 @@ class ClientFiles(BuildHookInterface):
         folders = [nodes / "leveret" / package for package in PACKAGES]
         folders += [nodes.parent / "cluster/leveret" / package for package in CLUSTER_PACKAGES]
         for folder in folders:
-            for pattern in ("*.py", "*.pyi", "py.typed"):
+            for pattern in ("*.py", "py.typed"):
                 files += folder.rglob(pattern)
         build_data["force_include"] = {
             str(file): path_in_wheel(file.relative_to(nodes.parent)) for file in sorted(files)
