@@ -7,7 +7,7 @@ import trio
 
 from leveret.task_protocol import clock
 from leveret.tasks import App
-from leveret.tasks.worker.admission import Admission
+from leveret.tasks.worker.decoder import DeliveryDecoder
 from leveret.tasks.worker.intake import held_messages, prefetch
 from leveret.tasks.workflows import wakeup_prefetch
 from leveret.testing.tasks import worker
@@ -126,14 +126,14 @@ async def test_a_broker_without_delays_delivers_large_calls_again_when_they_are_
     archive = Archive(leveret_broker.url)
     eta = clock.now() + timedelta(seconds=60)
     await archive.send(headers={"eta": eta.isoformat()})
-    decode = Admission.decode
+    decode = DeliveryDecoder.decode
 
     def decode_without_delays(*arguments):
         attempt = decode(*arguments)
         attempt.facts.can_postpone = False
         return attempt
 
-    monkeypatch.setattr(Admission, "decode", decode_without_delays)
+    monkeypatch.setattr(DeliveryDecoder, "decode", decode_without_delays)
 
     async with worker(archive.app, archive.url, concurrency=SLOTS) as archive.running:
         await trio.sleep(30)

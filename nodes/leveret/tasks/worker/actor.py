@@ -20,7 +20,7 @@ from leveret.tasks import states
 from leveret.tasks.execution.runner import TaskResult
 
 from . import control
-from .admission import Admission, InvalidMessage, UnknownTask
+from .admission import Admission
 from .attempts.attempt import Attempt, Ending, task_label
 from .attempts.crash_journal import CrashJournal
 from .attempts.decisions import Action
@@ -39,6 +39,7 @@ from .attempts.mailbox import (
     WorkerMailbox,
     WorkerMessage,
 )
+from .decoder import DeliveryDecoder, InvalidMessage, UnknownTask
 from .executor import TaskExecutor
 from .intake import revocation_stream
 from .intake.duplicates import DuplicateFilter
@@ -53,9 +54,10 @@ _Work = Callable[..., Awaitable[object]]
 
 
 @dataclass(frozen=True, slots=True)
-class Pipeline:
+class Stages:
     """The stages that a delivery passes through, and the nursery in which they wait."""
 
+    decoder: DeliveryDecoder
     admission: Admission
     executor: TaskExecutor
     reporter: ResultReporter
@@ -66,7 +68,7 @@ class WorkerActor(Actor[WorkerMessage]):
     """Receives a worker's deliveries, results, lost ownership and commands, one at a time."""
 
     ref: WorkerMailbox
-    pipeline: Pipeline
+    stages: Stages
     """Set before the first delivery. Commands arrive earlier, during the app's start-up hooks."""
 
     def __init__(
@@ -137,9 +139,9 @@ class WorkerActor(Actor[WorkerMessage]):
                 self._unstarted.append(attempt.delivery)
 
     def _on_delivered(self, delivery: Message, queue: str, expected_wait_s: float = 0.0) -> None:
-        reporter = self.pipeline.reporter
+        reporter = self.stages.reporter
         try:
-            attempt = self.pipeline.admission.decode(delivery, queue)
+            attempt = self.stages.decoder.decode(delivery, queue)
         except InvalidMessage as invalid:
             self._spawn(delivery, queue, reporter.refuse_invalid, delivery, queue, invalid.reason)
         except UnknownTask as unknown:
@@ -154,7 +156,7 @@ class WorkerActor(Actor[WorkerMessage]):
         delivery = attempt.delivery
         queue = attempt.queue
         try:
-            action = self.pipeline.admission.decide(attempt)
+            action = self.stages.admission.decide(attempt)
         except Exception as error:  # noqa: BLE001 - one message must not stop the worker
             self._spawn(delivery, queue, _raise, error)
             return
@@ -162,7 +164,7 @@ class WorkerActor(Actor[WorkerMessage]):
             self._attempts.add(attempt)
             self._spawn(delivery, queue, self._run_attempt, attempt, action)
         elif action is Action.SET_ASIDE:
-            set_aside = self.pipeline.admission.set_aside
+            set_aside = self.stages.admission.set_aside
             self._spawn(delivery, queue, set_aside, delivery, attempt.facts.delay_s)
         elif action is Action.SKIP:
             log.info(
@@ -220,7 +222,7 @@ class WorkerActor(Actor[WorkerMessage]):
 
     def _spawn(self, delivery: Message, queue: str, work: _Work, *args: object) -> None:
         try:
-            self.pipeline.nursery.start_soon(self._do_oldest_work, name="call")
+            self.stages.nursery.start_soon(self._do_oldest_work, name="call")
         except RuntimeError:
             log.debug("the worker has stopped, so the broker takes back a message of %s", queue)
         else:
@@ -236,10 +238,10 @@ class WorkerActor(Actor[WorkerMessage]):
         except MustWait as wait:
             self.ref.send(TurnedBack(delivery, queue, wait.wait_s))
         except Exception as error:  # noqa: BLE001 - it must not affect other tasks
-            await self.pipeline.reporter.settle_after_error(delivery, queue, error)
+            await self.stages.reporter.settle_after_error(delivery, queue, error)
 
     async def _gather_facts(self, attempt: Attempt, action: Action) -> None:
-        if facts := await self.pipeline.admission.gather_facts(attempt, action):
+        if facts := await self.stages.admission.gather_facts(attempt, action):
             self.ref.send(FactsGathered(attempt, facts))
 
     async def _run_attempt(self, attempt: Attempt, action: Action) -> None:
@@ -247,12 +249,12 @@ class WorkerActor(Actor[WorkerMessage]):
         ending = Ending()
         try:
             try:
-                result = await self.pipeline.executor.execute(attempt, action)
+                result = await self.stages.executor.execute(attempt, action)
             except Exception as error:
-                result = self.pipeline.reporter.fail_after_error(attempt, error)
+                result = self.stages.reporter.fail_after_error(attempt, error)
                 if result is None:
                     raise
-            ending = await self.pipeline.reporter.report_and_settle(attempt, result)
+            ending = await self.stages.reporter.report_and_settle(attempt, result)
         finally:
             self.ref.send(Ended(attempt, result, ending))
 

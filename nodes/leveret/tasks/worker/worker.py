@@ -48,7 +48,7 @@ from leveret.tasks.workflows.wakeup_consumer import (
 )
 
 from . import control
-from .actor import Pipeline, WorkerActor
+from .actor import Stages, WorkerActor
 from .admission import Admission
 from .attempts.crash_journal import CrashJournal
 from .attempts.mailbox import Delivered, DeliveriesLost, Resize, WorkerMailbox
@@ -56,6 +56,7 @@ from .attempts.poison_tasks import SuspectReporter, publish_crash_report
 from .attempts.timing import REVOCATIONS_TIMEOUT_S
 from .bootstep_runner import BootstepRunner, run_consumer
 from .conditions import batch, order, permits, slot, unique_key
+from .decoder import DeliveryDecoder
 from .executor import TaskExecutor
 from .garbage import GarbageCollectorTuner
 from .intake import revocation_stream
@@ -323,7 +324,7 @@ class Worker(WorkerState):
                 self._run_lifespan(),
                 trio.open_nursery() as task_nursery,
             ):
-                actor.pipeline = pipeline = self._build_pipeline(
+                actor.stages = stages = self._build_stages(
                     transport,
                     task_channel,
                     task_nursery,
@@ -340,16 +341,16 @@ class Worker(WorkerState):
                     signals.worker_process_init.send(None)
                 for task in self._crash_report.acknowledged_tasks:
                     task_nursery.start_soon(
-                        pipeline.reporter.report_lost_task, task, self._crash_report.exit_reason
+                        stages.reporter.report_lost_task, task, self._crash_report.exit_reason
                     )
-                long_work.sources.append(pipeline.reporter.unknown_tasks.running_work)
+                long_work.sources.append(stages.reporter.unknown_tasks.running_work)
                 task_nursery.start_soon(self._serve_workflows, transport, long_work)
                 await self._consume_queues(
-                    transport, task_channel, mailbox, pipeline.reporter.unknown_tasks, task_status
+                    transport, task_channel, mailbox, stages.reporter.unknown_tasks, task_status
                 )
                 self.stopped_consuming.set()
                 self.held_messages.requeue_all()
-                pipeline.executor.conditions.close()
+                stages.executor.conditions.close()
                 background.start_soon(
                     self._cancel_if_broker_unreachable,
                     transport.connection,
@@ -371,7 +372,7 @@ class Worker(WorkerState):
             transport, by_message=OwnershipByMessage(self, transport, duplicates), fallback=fallback
         )
 
-    def _build_pipeline(
+    def _build_stages(
         self,
         transport: AsyncTransport,
         task_channel: Channel,
@@ -380,7 +381,7 @@ class Worker(WorkerState):
         background: trio.Nursery,
         ownership: TaskOwnership,
         direct_replies: DirectReplySender,
-    ) -> Pipeline:
+    ) -> Stages:
         finalizer = TaskFinalizer(
             self.app,
             transport,
@@ -415,9 +416,8 @@ class Worker(WorkerState):
                 early_acks=EarlyAckBatcher(task_channel, nursery, self.pools.count_waiting),
             ),
         )
-        admission = Admission(
-            self, transport, ownership=ownership, conditions=conditions, journal=self._journal
-        )
+        decoder = DeliveryDecoder(self, transport, ownership=ownership, journal=self._journal)
+        admission = Admission(self, transport, ownership=ownership, conditions=conditions)
         executor = TaskExecutor(
             self,
             transport,
@@ -427,7 +427,7 @@ class Worker(WorkerState):
             conditions=conditions,
             journal=self._journal,
         )
-        return Pipeline(admission, executor, reporter, nursery)
+        return Stages(decoder, admission, executor, reporter, nursery)
 
     async def _serve_workflows(
         self, transport: AsyncTransport, long_work: LongWorkReporter
