@@ -1,4 +1,5 @@
 import pickle
+from unittest import mock
 
 import pytest
 
@@ -122,3 +123,13 @@ def test_a_programs_app_may_have_a_metaclass_of_its_own():
         pass
 
     assert "farm" == Farm("farm", set_as_current=False).main
+
+
+def test_a_mock_on_the_current_app_can_be_undone(monkeypatch):
+    monkeypatch.setattr(current, "_apps", [])
+    app = App("farm")
+
+    with mock.patch.object(current_app, "send_task") as send_task:
+        assert app.send_task is send_task
+
+    assert "send_task" not in vars(app)

@@ -156,6 +156,8 @@ celery.worker:
     WorkController
 celery.worker.control:
     Panel
+celery.worker.autoscale:
+    Autoscaler
 celery.worker.request:
     Request
 celery.contrib.pytest:

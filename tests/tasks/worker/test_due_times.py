@@ -72,6 +72,19 @@ async def test_a_backlog_that_is_not_due_stays_in_the_broker(
     assert Counter(range(count)) == Counter(shop.served)
 
 
+async def test_a_worker_prefetches_more_while_it_postpones_calls(
+    leveret_broker, autojump_clock, monkeypatch
+):
+    shop = Shop(leveret_broker.url, monkeypatch)
+    await shop.send(COUNT)
+    shop.close()
+
+    async with worker(shop.app, shop.url, concurrency=2) as running:
+        await trio.sleep(NIGHT_S / 2)
+        assert running.prefetch.count > 2 * running.prefetch.slot_count
+        await trio.sleep(NIGHT_S)
+
+
 @pytest.mark.parametrize(
     "options",
     [

@@ -60,6 +60,9 @@ class CurrentProxy:
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._find(), name, value)
 
+    def __delattr__(self, name: str) -> None:
+        delattr(self._find(), name)
+
     def __eq__(self, other: object) -> bool:
         return bool(self._find() == (other() if type(other) is CurrentProxy else other))
 

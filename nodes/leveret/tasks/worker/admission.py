@@ -96,6 +96,8 @@ class Admission:
             retry_headers(request),
             name=self._ownership.call_name(request, delivery),
         ):
+            if facts.delay_s:  # Like short tasks, or many would hold up the calls behind them.
+                self._worker.prefetch.record_runtime(0.0)
             return None
         else:
             facts.can_postpone = False
