@@ -55,6 +55,7 @@ EXTRAS := tests/node/auth_backends tests/testing/test_django_project.py tests/tr
 # Folders whose tests need npm packages.
 NODE := docs/examples/amqplib tests/management/page
 CLIENTS := $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
+PAGE_TOOLS := tests/management/page/node_modules/.installed
 
 .DEFAULT_GOAL := help
 .PHONY: help cluster unit test test-changed test-slow ci costs soak soak-tests soak-simulated \
@@ -72,11 +73,11 @@ cluster: ## start a demo cluster of three nodes on this machine; pass options by
 unit: $(VENV)/.installed ## lints, and the quick tests of every package
 	@$(BIN)/python .ci/stages.py lint unit-tests
 
-test: $(VENV)/.installed ## check, the quick tests, some seeds, and a real failover
+test: $(VENV)/.installed $(PAGE_TOOLS) ## check, the quick tests, some seeds, and a real failover
 	@$(BIN)/python .ci/stages.py --background check,interpreted not-slow \
 		--note 'The slow tests were left out. To run them: make test-slow'
 
-test-changed: $(VENV)/.installed ## the same, and the slow tests that cover what has changed since BASE=main
+test-changed: $(VENV)/.installed $(PAGE_TOOLS) ## the same, and the slow tests that cover what has changed since BASE=main
 	@$(BIN)/python .ci/stages.py --background check,interpreted changed
 
 test-slow: $(VENV)/.installed ## the slow tests, the site, old dependencies, and async hooks on the newest Python
@@ -114,7 +115,8 @@ soak-simulated: $(VENV)/.installed
 	$(IDLE) $(BIN)/python $(PYTEST) -n auto --dist worksteal $(SLOWEST) $(SOAK) \
 		$(SIMULATED) $(SIMULATED_SOAK)
 
-check: lint ## what needs no broker: format, lints, types, import rules, layout, budgets of tests
+check: lint $(PAGE_TOOLS) ## what needs no broker: format, lints, types, import rules, layout, budgets of tests
+	.ci/lint-page
 	$(BIN)/mypy --strict cluster nodes chaos
 	$(BIN)/python $(PYTEST) tests/test_layout.py
 	$(BIN)/python -m tests.support.costs

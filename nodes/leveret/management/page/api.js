@@ -15,38 +15,76 @@ export let userName = "";
 /** The API uses RabbitMQ's error texts, which programs rely on. These rules reword them for people. */
 const ERROR_REWRITES = [
   [/^Validation failed\s+/, ""],
-  [/^\[\{(<<".*)\}\] are not recognised policy settings$/s, (_, settings) => {
-    const names = [...settings.matchAll(/(?:^|\},\{)<<"(.*?)">>,/gs)].map(([, name]) => `“${name}”`);
-    return `There is no setting ${names.join(" or ")}; please check the spelling`;
-  }],
+  [
+    /^\[\{(<<".*)\}\] are not recognised policy settings$/s,
+    (_, settings) => {
+      const names = [...settings.matchAll(/(?:^|\},\{)<<"(.*?)">>,/gs)].map(
+        ([, name]) => `“${name}”`,
+      );
+      return `There is no setting ${names.join(" or ")}; please check the spelling`;
+    },
+  ],
   [/<<"(.*?)">>/gs, "“$1”"],
   [/^no policy provided$/, "Please write at least one setting"],
-  [/^pattern should be regular expression but is invalid: \{"(.*)",(\d+)\}$/s, "The pattern is not a regular expression: $1 at character $2"],
-  [/^inequivalent arg '(.+?)' for (queue|exchange) '(.*)' in vhost '.*': received .*$/s, "The $2 “$3” exists already, with another value for $1"],
-  [/^invalid arg '(.+?)' for queue '.*' of queue type rabbit_(\w+)_queue$/s, "A queue of the type $2 cannot have $1"],
-  [/^invalid arg '(.+?)' for (?:queue|exchange) '.*': \{value_negative,(.*)\}$/s, "$1 may not be negative, and $2 is"],
-  [/^invalid arg '(.+?)' for (?:queue|exchange) '.*': invalid_max_age$/s, "$1 is a number with a unit, for example 7D or 12h"],
-  [/^invalid arg '(.+?)' for (?:queue|exchange) '.*' in vhost '.*?': "?(.*?)"?$/s, "$1 has an invalid value: $2"],
-  [/^queue name '(.*)' contains reserved prefix 'amq\.\*'$/s, "Names that begin with “amq.” are reserved for the broker"],
+  [
+    /^pattern should be regular expression but is invalid: \{"(.*)",(\d+)\}$/s,
+    "The pattern is not a regular expression: $1 at character $2",
+  ],
+  [
+    /^inequivalent arg '(.+?)' for (queue|exchange) '(.*)' in vhost '.*': received .*$/s,
+    "The $2 “$3” exists already, with another value for $1",
+  ],
+  [
+    /^invalid arg '(.+?)' for queue '.*' of queue type rabbit_(\w+)_queue$/s,
+    "A queue of the type $2 cannot have $1",
+  ],
+  [
+    /^invalid arg '(.+?)' for (?:queue|exchange) '.*': \{value_negative,(.*)\}$/s,
+    "$1 may not be negative, and $2 is",
+  ],
+  [
+    /^invalid arg '(.+?)' for (?:queue|exchange) '.*': invalid_max_age$/s,
+    "$1 is a number with a unit, for example 7D or 12h",
+  ],
+  [
+    /^invalid arg '(.+?)' for (?:queue|exchange) '.*' in vhost '.*?': "?(.*?)"?$/s,
+    "$1 has an invalid value: $2",
+  ],
+  [
+    /^queue name '(.*)' contains reserved prefix 'amq\.\*'$/s,
+    "Names that begin with “amq.” are reserved for the broker",
+  ],
   [/^no (queue|exchange) ['"](.*)['"] in (?:vhost|virtual host) .*$/s, "There is no $1 “$2”"],
 ];
 
 /** Add a full stop, and capitalize the first word unless it looks like an identifier. */
-const toSentence = (message) => message.replace(/^[a-z](?=[a-z]* )/, (letter) => letter.toUpperCase()).replace(/(?<![.!?…])$/, ".");
+const toSentence = (message) =>
+  message
+    .replace(/^[a-z](?=[a-z]* )/, (letter) => letter.toUpperCase())
+    .replace(/(?<![.!?…])$/, ".");
 
 /** An error response of the API. */
 export class ApiError extends Error {
   constructor(status, body) {
     const reason = toText(body?.reason ?? `The node answered with status ${status}`);
-    super(toSentence(ERROR_REWRITES.reduce((message, [pattern, replacement]) => message.replace(pattern, replacement), reason)));
+    super(
+      toSentence(
+        ERROR_REWRITES.reduce(
+          (message, [pattern, replacement]) => message.replace(pattern, replacement),
+          reason,
+        ),
+      ),
+    );
     this.status = status;
     // A remedy that needs the command line doesn't help in a browser.
-    this.remedy = body?.remedy && !body.remedy.includes("leveret ctl") ? toSentence(body.remedy) : "";
+    this.remedy =
+      body?.remedy && !body.remedy.includes("leveret ctl") ? toSentence(body.remedy) : "";
   }
 }
 
 /** Join names into a path below /api, escaping each name. */
-export const encodePath = (...names) => names.map((name) => `/${encodeURIComponent(name)}`).join("");
+export const encodePath = (...names) =>
+  names.map((name) => `/${encodeURIComponent(name)}`).join("");
 export const exchangePathName = (name) => name || "amq.default";
 
 /** Send a request to the API and return the response as text. `body` is a string or undefined. */
@@ -74,7 +112,12 @@ export async function requestText(method, apiPath, body, headers = {}) {
 
 /** Send `body` to the API as JSON and return the parsed response. */
 export async function request(method, apiPath, body, headers) {
-  const responseText = await requestText(method, apiPath, body === undefined ? undefined : toJson(body), headers);
+  const responseText = await requestText(
+    method,
+    apiPath,
+    body === undefined ? undefined : toJson(body),
+    headers,
+  );
   return responseText ? parseJson(responseText) : null;
 }
 
@@ -95,7 +138,9 @@ export const fetchLoginMethods = () => get("/login/methods");
 
 /** Leave this page for the OAuth 2 provider, which sends the browser back after the login. */
 export async function goToProvider() {
-  const { url } = await request("POST", "/login/oauth2", { page_url: new URL(".", location.href).href });
+  const { url } = await request("POST", "/login/oauth2", {
+    page_url: new URL(".", location.href).href,
+  });
   sessionStorage.setItem(RETURN_KEY, location.hash);
   location.assign(url);
 }
@@ -104,7 +149,9 @@ export const isBackFromProvider = () => location.hash.startsWith(CALLBACK_PREFIX
 
 /** Exchange the provider's answer for a session, and show the page that was open before. */
 export async function finishProviderLogin() {
-  const answer = Object.fromEntries(new URLSearchParams(location.hash.slice(CALLBACK_PREFIX.length)));
+  const answer = Object.fromEntries(
+    new URLSearchParams(location.hash.slice(CALLBACK_PREFIX.length)),
+  );
   history.replaceState(null, "", sessionStorage.getItem(RETURN_KEY) || location.pathname);
   dispatchEvent(new Event("hashchange"));
   return startSession(await request("POST", "/login/oauth2/code", answer));
@@ -113,7 +160,9 @@ export async function finishProviderLogin() {
 async function renewSession() {
   const renew = () => request("POST", "/login/oauth2/refresh", {});
   // Tabs take turns, because a refresh token may work only once.
-  const session = startSession(await (navigator.locks?.request("leveret-renewal", renew) ?? renew()));
+  const session = startSession(
+    await (navigator.locks?.request("leveret-renewal", renew) ?? renew()),
+  );
   dispatchEvent(new Event("leveret-renewal"));
   return session;
 }
@@ -122,7 +171,10 @@ function scheduleRenewal(seconds) {
   clearTimeout(renewalTimer);
   if (seconds === undefined) return;
   const retry = (error) => error.status !== 401 && scheduleRenewal(RENEWAL_RETRY_S);
-  renewalTimer = setTimeout(() => renewSession().catch(retry), (Math.min(seconds, 3600) + 1) * 1000);
+  renewalTimer = setTimeout(
+    () => renewSession().catch(retry),
+    (Math.min(seconds, 3600) + 1) * 1000,
+  );
 }
 
 export const logIn = async (username, password) =>

@@ -1,7 +1,16 @@
 // The layout around all pages: login, menu and notifications.
 
 import { html, render, useEffect, useRef, useState } from "./html.js";
-import { fetchLoginMethods, fetchSession, finishProviderLogin, get, goToProvider, isBackFromProvider, logIn, logOut } from "./api.js";
+import {
+  fetchLoginMethods,
+  fetchSession,
+  finishProviderLogin,
+  get,
+  goToProvider,
+  isBackFromProvider,
+  logIn,
+  logOut,
+} from "./api.js";
 import { Audit } from "./audit.js";
 import { Channels, Connection, Connections } from "./clients.js";
 import { Cluster } from "./cluster.js";
@@ -75,7 +84,10 @@ const TOAST_DURATION_MS = 6000;
 function currentRoute() {
   const [names, search = ""] = location.hash.slice(1).split("?");
   const parts = names.split("/").slice(1).map(decodeName);
-  return { names: parts[0] ? parts : ["overview"], query: Object.fromEntries(new URLSearchParams(search)) };
+  return {
+    names: parts[0] ? parts : ["overview"],
+    query: Object.fromEntries(new URLSearchParams(search)),
+  };
 }
 
 function decodeName(name) {
@@ -110,13 +122,17 @@ function App() {
   useEvent("leveret-logout", () => setUser(null));
   if (error) return html`<main class="login"><${ErrorMessage} error=${error} /></main>`;
   if (user === undefined) return null;
-  if (user === null) return html`<${LogIn} onDone=${setUser} error=${loginError} onError=${setLoginError} />`;
+  if (user === null)
+    return html`<${LogIn} onDone=${setUser} error=${loginError} onError=${setLoginError} />`;
   return html`<${Layout} user=${user} route=${route} />`;
 }
 
 function LogIn({ onDone, error, onError }) {
   const [methods, setMethods] = useState(null);
-  useEffect(() => void fetchLoginMethods().then(setMethods, () => setMethods({ password: true })), []);
+  useEffect(
+    () => void fetchLoginMethods().then(setMethods, () => setMethods({ password: true })),
+    [],
+  );
   useEffect(() => {
     document.title = "Log in · Leveret";
     document.querySelector("input, button")?.focus();
@@ -145,7 +161,9 @@ function Layout({ user, route }) {
   const [title, ListPage, DetailPage] = PAGES[name] ?? ["Not found", NotFound];
   const Page = route.names.length > 1 && DetailPage ? DetailPage : ListPage;
   useEffect(() => {
-    document.title = escapeHidden(`${[...route.names.slice(1).reverse(), title].join(" · ")} · Leveret`);
+    document.title = escapeHidden(
+      `${[...route.names.slice(1).reverse(), title].join(" · ")} · Leveret`,
+    );
     scrollTo(0, 0);
     setMenuOpen(false);
   }, [route.names.join("/")]);
@@ -180,14 +198,20 @@ function Layout({ user, route }) {
 }
 
 function MenuGroup({ heading, keys, current, user }) {
-  const allowed = keys.filter((key) => !REQUIRED_TAGS[key] || REQUIRED_TAGS[key].some((tag) => user.tags.includes(tag)));
-  return allowed.length > 0 && html`<div role="group" aria-label=${heading || undefined}>
+  const allowed = keys.filter(
+    (key) => !REQUIRED_TAGS[key] || REQUIRED_TAGS[key].some((tag) => user.tags.includes(tag)),
+  );
+  return (
+    allowed.length > 0 &&
+    html`<div role="group" aria-label=${heading || undefined}>
     ${heading && html`<small aria-hidden="true">${heading}</small>`}
     ${allowed.map((key) => html`<a key=${key} href=${pageUrl([key])} aria-current=${key === current ? "page" : undefined}>${PAGES[key][0]}</a>`)}
-  </div>`;
+  </div>`
+  );
 }
 
-const NotFound = () => html`<h1>Not found</h1><p>There is no such page. <a href=${pageUrl(["overview"])}>Go to the overview</a>.</p>`;
+const NotFound = () =>
+  html`<h1>Not found</h1><p>There is no such page. <a href=${pageUrl(["overview"])}>Go to the overview</a>.</p>`;
 
 function ThemeSelect() {
   const [theme, setTheme] = useState(document.documentElement.dataset.theme);
@@ -209,7 +233,10 @@ function OutageBanner() {
   const [otherUrls, setOtherUrls] = useState([]);
   useEvent("leveret-connection", (event) => setUp(event.detail));
   useEffect(() => {
-    get("/overview").then((overview) => setOtherUrls(otherNodeUrls(overview)), () => {});
+    get("/overview").then(
+      (overview) => setOtherUrls(otherNodeUrls(overview)),
+      () => {},
+    );
   }, []);
   if (isUp) return null;
   return html`<div class="failure outage" role="alert"><strong>This node does not answer. The numbers below are old.</strong>
@@ -220,7 +247,10 @@ function OutageBanner() {
 const otherNodeUrls = (overview) =>
   (overview.contexts ?? [])
     .filter((context) => context.node !== overview.node)
-    .map((context) => `${context.ssl ? "https" : "http"}://${context.ip.includes(":") ? `[${context.ip}]` : context.ip}:${context.port}/`);
+    .map(
+      (context) =>
+        `${context.ssl ? "https" : "http"}://${context.ip.includes(":") ? `[${context.ip}]` : context.ip}:${context.port}/`,
+    );
 
 function Toast() {
   const [text, setText] = useState("");

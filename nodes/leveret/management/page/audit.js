@@ -9,7 +9,11 @@ const ENTRIES_MAX = 200;
 const COLUMNS = [
   { name: "Time", render: (entry) => formatDateTime(entry.at_ms) },
   { name: "User", render: (entry) => entry.user },
-  { name: "Action", render: (entry) => `${entry.action}${entry.skipped ? ` (after ${formatNumber(entry.skipped)} unrecorded)` : ""}` },
+  {
+    name: "Action",
+    render: (entry) =>
+      `${entry.action}${entry.skipped ? ` (after ${formatNumber(entry.skipped)} unrecorded)` : ""}`,
+  },
   { name: "Details", isLong: true, render: (entry) => entry.details },
   { name: "Messages", isNumber: true, render: (entry) => formatNumber(entry.messages) },
   { name: "Virtual host", isWideOnly: true, render: (entry) => entry.vhost },
@@ -17,14 +21,16 @@ const COLUMNS = [
 ];
 
 export const AuditLink = ({ user, text, children }) =>
-  user.tags.includes("administrator") && html`<p><a href=${pageUrl(["log", "audit"], { text })}>${children}</a></p>`;
+  user.tags.includes("administrator") &&
+  html`<p><a href=${pageUrl(["log", "audit"], { text })}>${children}</a></p>`;
 
 export function Audit({ query: { text = "" } }) {
   const [entries] = useLive(`/audit?${new URLSearchParams({ text, count: ENTRIES_MAX })}`);
   return html`<h1>Audit trail</h1>
     <div class="bar"><${Filter} label="Filter by user, action or name" value=${text} onChange=${(input) => (location.hash = pageUrl(["log", "audit"], { text: input }))} /></div>
-    <${Loaded} response=${entries}>${(rows) => rows.length
-      ? html`<${Table} label="Audit trail" columns=${COLUMNS} rows=${rows} keyOf=${(entry) => `${entry.at_ms} ${entry.node} ${entry.number}`} />
+    <${Loaded} response=${entries}>${(rows) =>
+      rows.length
+        ? html`<${Table} label="Audit trail" columns=${COLUMNS} rows=${rows} keyOf=${(entry) => `${entry.at_ms} ${entry.node} ${entry.number}`} />
         <p class="quiet">${rows.length === ENTRIES_MAX && `The list shows the latest ${ENTRIES_MAX} entries. `}To bring purged or deleted messages back from a back-up, run <code>leveret ctl restore_queue FOLDER QUEUE</code>.</p>`
-      : html`<${Empty}><p>There are no such entries.</p></${Empty}>`}</${Loaded}>`;
+        : html`<${Empty}><p>There are no such entries.</p></${Empty}>`}</${Loaded}>`;
 }

@@ -11,7 +11,7 @@ const BATCH_MAX = 1000;
 export async function select(apiPaths, filters, job = {}) {
   const selection = { count: 0, starts: new Map(), batches: [], filters };
   for (const apiPath of apiPaths) {
-    for (let cursor = ""; cursor !== null && !job.isStopped; ) {
+    for (let cursor = ""; cursor !== null && !job.isStopped;) {
       const batch = await get(`${apiPath}?${new URLSearchParams({ ...filters, cursor })}`);
       selection.count += batch.matched;
       selection.batches.push(batch);
@@ -27,44 +27,75 @@ function Progress({ job, apiPaths, filters, noun, verb }) {
   const [state, setState] = useState({});
   useEffect(() => {
     const own = (job.current = { done: 0, show: () => setState({ ...own }) });
-    select(apiPaths, filters, own).then((selection) => (own.selection = selection), (error) => (own.error = error)).then(own.show);
+    select(apiPaths, filters, own)
+      .then(
+        (selection) => (own.selection = selection),
+        (error) => (own.error = error),
+      )
+      .then(own.show);
     return () => (own.isStopped = true);
   }, []);
   const { selection, error, done, isStarted } = state;
-  if (!selection) return error ? html`<${ErrorMessage} error=${error} />` : html`<p role="status">Counting …</p>`;
-  return html`<p role="status">${isStarted
-    ? html`<progress max=${selection.count} value=${done} aria-label="Progress" /> ${formatNumber(done)} of ${formatNumber(selection.count)}. Closing this dialog stops the action.`
-    : html`<strong>${pluralize(selection.count, noun)} will be ${verb}.</strong>`}</p>`;
+  if (!selection)
+    return error ? html`<${ErrorMessage} error=${error} />` : html`<p role="status">Counting …</p>`;
+  return html`<p role="status">${
+    isStarted
+      ? html`<progress max=${selection.count} value=${done} aria-label="Progress" /> ${formatNumber(done)} of ${formatNumber(selection.count)}. Closing this dialog stops the action.`
+      : html`<strong>${pluralize(selection.count, noun)} will be ${verb}.</strong>`
+  }</p>`;
 }
 
 /** `filterFields` are further filters in the dialog. Changing one counts again. */
-export function BulkButton({ action, apiPaths, filters, filterFields = [], noun, verb, onChange, ...dialog }) {
+export function BulkButton({
+  action,
+  apiPaths,
+  filters,
+  filterFields = [],
+  noun,
+  verb,
+  onChange,
+  ...dialog
+}) {
   const job = useRef(null);
   const run = async (values) => {
     const own = job.current;
     const rate = Number(values.rate);
     if (!own?.selection) throw new Error("Please wait for the count.");
-    if (!Number.isInteger(rate) || rate < 1) throw new Error("The rate must be a whole number, and at least 1.");
+    if (!Number.isInteger(rate) || rate < 1)
+      throw new Error("The rate must be a whole number, and at least 1.");
     const { count, starts } = own.selection;
     const notes = new Set();
     own.isStarted = true;
-    for (let [apiPath, cursor] of starts) {
+    for (const [apiPath, start] of starts) {
+      let cursor = start;
       while (cursor !== null && !own.isStopped) {
         const beganMs = Date.now();
-        const batch = await request("POST", `${apiPath}/${action}`, { ...own.selection.filters, cursor, limit: Math.min(rate, BATCH_MAX) });
+        const batch = await request("POST", `${apiPath}/${action}`, {
+          ...own.selection.filters,
+          cursor,
+          limit: Math.min(rate, BATCH_MAX),
+        });
         starts.set(apiPath, (cursor = batch.next));
         own.done += batch.changed;
         for (const note of [batch.skipped, batch.warning]) if (note) notes.add(note);
         own.show();
-        if (own.done < count) await new Promise((resolve) => setTimeout(resolve, beganMs + (1000 * batch.changed) / rate - Date.now()));
+        if (own.done < count)
+          await new Promise((resolve) =>
+            setTimeout(resolve, beganMs + (1000 * batch.changed) / rate - Date.now()),
+          );
       }
     }
-    if (!own.done) throw new Error([...notes].join(" ") || `No ${noun} matches, so nothing was ${verb}.`);
+    if (!own.done)
+      throw new Error([...notes].join(" ") || `No ${noun} matches, so nothing was ${verb}.`);
     onChange?.();
     return `${pluralize(own.done, `${noun} was`, `${noun}s were`)} ${verb}. ${[...notes].join(" ")}`.trim();
   };
   const preview = (values) => {
-    const chosen = Object.fromEntries(filterFields.filter(({ name }) => values[name]).map(({ name, type }) => [name, type === "checkbox" || values[name]]));
+    const chosen = Object.fromEntries(
+      filterFields
+        .filter(({ name }) => values[name])
+        .map(({ name, type }) => [name, type === "checkbox" || values[name]]),
+    );
     return html`<${Progress} key=${JSON.stringify(chosen)} job=${job} apiPaths=${apiPaths} filters=${{ ...filters, ...chosen }} noun=${noun} verb=${verb} />`;
   };
   return html`<${DialogButton} ...${dialog} submitLabel="Start" action=${run}

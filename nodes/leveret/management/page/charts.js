@@ -5,7 +5,9 @@ import { html, useEffect, useRef, useState } from "./html.js";
 const HEIGHT = 190;
 const MIN_TIME_SPAN_S = 60;
 /** The allowed distances between ticks on the vertical axis. They are integers, like message counts. */
-const VALUE_TICKS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((factor) => factor * 10 ** power)).flat();
+const VALUE_TICKS = Array.from({ length: 12 }, (_, power) =>
+  [1, 2, 5].map((factor) => factor * 10 ** power),
+).flat();
 /** The allowed distances between ticks on the time axis. */
 const TIME_TICKS_S = [5, 15, 30, 60, 120, 180, 300, 600];
 const TIME_FORMAT = { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" };
@@ -19,7 +21,9 @@ function resolveColour(element, name) {
 /** Return the indexes of values with no neighbours. They are drawn as dots, since no line reaches them. */
 function isolatedPoints(chart, column) {
   const values = chart.data[column];
-  return values.flatMap((value, index) => (value != null && values[index - 1] == null && values[index + 1] == null ? [index] : []));
+  return values.flatMap((value, index) =>
+    value != null && values[index - 1] == null && values[index + 1] == null ? [index] : [],
+  );
 }
 
 /** `history` is a list of columns, with the times first. `series` has `[name, colour]` for each other column. */
@@ -32,7 +36,11 @@ export function Chart({ title, history, series, format }) {
   useEffect(() => {
     const container = containerRef.current;
     const colourGetter = (name) => () => resolveColour(colourProbe.current, name);
-    const axis = { stroke: colourGetter("--quiet"), grid: { stroke: colourGetter("--line"), width: 1 }, ticks: { show: false } };
+    const axis = {
+      stroke: colourGetter("--quiet"),
+      grid: { stroke: colourGetter("--line"), width: 1 },
+      ticks: { show: false },
+    };
     const options = {
       width: container.clientWidth,
       height: HEIGHT,
@@ -40,19 +48,40 @@ export function Chart({ title, history, series, format }) {
       legend: { show: false },
       cursor: { y: false, drag: { x: false, y: false }, points: { size: 6 } },
       scales: {
-        x: { range: ({ data: [times] }) => [Math.min(times[0], times.at(-1) - MIN_TIME_SPAN_S), times.at(-1)] },
+        x: {
+          range: ({ data: [times] }) => [
+            Math.min(times[0], times.at(-1) - MIN_TIME_SPAN_S),
+            times.at(-1),
+          ],
+        },
         y: { range: (_, __, highest) => [0, Math.max(highest * 1.1, 1)] },
       },
       axes: [
-        { ...axis, size: 28, space: 90, incrs: TIME_TICKS_S, values: (_, times) => times.map((s) => new Date(s * 1000).toLocaleTimeString([], TIME_FORMAT)) },
+        {
+          ...axis,
+          size: 28,
+          space: 90,
+          incrs: TIME_TICKS_S,
+          values: (_, times) =>
+            times.map((s) => new Date(s * 1000).toLocaleTimeString([], TIME_FORMAT)),
+        },
         { ...axis, size: 64, incrs: VALUE_TICKS, values: (_, values) => values.map(format) },
       ],
-      series: [{}, ...series.map(([, name]) => ({ stroke: colourGetter(name), width: 2, points: { show: true, size: 4, filter: isolatedPoints } }))],
+      series: [
+        {},
+        ...series.map(([, name]) => ({
+          stroke: colourGetter(name),
+          width: 2,
+          points: { show: true, size: 4, filter: isolatedPoints },
+        })),
+      ],
       hooks: { setCursor: [(chart) => setCursorIndex(chart.cursor.idx ?? null)] },
     };
     const chart = new uPlot(options, history, container);
     plot.current = chart;
-    const resizeObserver = new ResizeObserver(() => chart.setSize({ width: container.clientWidth, height: HEIGHT }));
+    const resizeObserver = new ResizeObserver(() =>
+      chart.setSize({ width: container.clientWidth, height: HEIGHT }),
+    );
     resizeObserver.observe(container);
     const redraw = () => chart.redraw();
     const darkModeQuery = matchMedia("(prefers-color-scheme: dark)");
@@ -65,13 +94,17 @@ export function Chart({ title, history, series, format }) {
       chart.destroy();
     };
   }, []);
-  useEffect(() => plot.current.setData(history), history.map((column) => column.at(-1)));
+  useEffect(
+    () => plot.current.setData(history),
+    history.map((column) => column.at(-1)),
+  );
 
   const legendIndex = cursorIndex ?? history[0].length - 1;
   return html`<figure class="chart">
     <figcaption><h2>${title}</h2>
       <ul>${series.map(
-        ([name, colour], column) => html`<li key=${name}><i class=${`key ${colour.slice(2)}`}></i>${name} <b>${format(history[column + 1][legendIndex])}</b></li>`,
+        ([name, colour], column) =>
+          html`<li key=${name}><i class=${`key ${colour.slice(2)}`}></i>${name} <b>${format(history[column + 1][legendIndex])}</b></li>`,
       )}</ul>
     </figcaption>
     <span ref=${colourProbe} hidden></span>

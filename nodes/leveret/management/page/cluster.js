@@ -13,13 +13,16 @@ export function Cluster({ user }) {
   const [nodes] = useLive("/nodes");
   return html`<h1>Cluster</h1>
     <${Health} nodes=${nodes} />
-    ${nodes.error?.status !== 401 && html`<${Loaded} response=${nodes}>${(allNodes) => html`
+    ${
+      nodes.error?.status !== 401 &&
+      html`<${Loaded} response=${nodes}>${(allNodes) => html`
       <div class="cards">${allNodes.map((node) => html`<${NodeCard} key=${node.name} node=${node} hasMajority=${allNodes.some((one) => one.has_majority)} mayRemove=${allNodes.length > 1 && user.tags.includes("administrator")} />`)}</div>
       <details class="card"><summary>Add a node</summary>
         <p>Copy the cluster's token to a file on the new machine. Then run this command there, with the address of any node of this cluster:</p>
         <pre>leveret node --join HOST:25672 --token-file token --peer-listen ITS-ADDRESS:25672</pre></details>
       <${RaftGroups} nodes=${allNodes} mayMove=${user.tags.includes("administrator")} />
-    `}</${Loaded}>`}`;
+    `}</${Loaded}>`
+    }`;
 }
 
 function RemoveNode({ node: { name } }) {
@@ -49,7 +52,10 @@ function NodeCard({ node, hasMajority, mayRemove }) {
       ["Connections", formatNumber(node.sockets_used)],
       ["Memory", `${formatSize(node.mem_used)} of ${formatSize(node.mem_limit)}`],
       ["Free disk space", formatSize(node.disk_free)],
-      ["Disk sync", node.io_sync_avg_time ? `${Number(node.io_sync_avg_time.toPrecision(2))} ms` : "–"],
+      [
+        "Disk sync",
+        node.io_sync_avg_time ? `${Number(node.io_sync_avg_time.toPrecision(2))} ms` : "–",
+      ],
       ["Open files", `${formatNumber(node.fd_used)} of ${formatNumber(node.fd_total)}`],
       ["Running for", formatDuration(node.uptime)],
       ["Version", node.applications[0]?.version],
@@ -83,22 +89,55 @@ function RaftGroups({ nodes, mayMove }) {
   const groups = new Map();
   for (const node of nodes) {
     for (const replica of node.raft ?? []) {
-      if (replica.role === "leader" || !groups.has(replica.group)) groups.set(replica.group, { ...replica, node: node.name });
+      if (replica.role === "leader" || !groups.has(replica.group))
+        groups.set(replica.group, { ...replica, node: node.name });
     }
   }
   const columns = [
     { name: "Group", render: (replica) => groupName(replica.group) },
-    { name: "Leader", render: (replica) => (replica.role === "leader" ? replica.node : html`<${Badge} kind="bad">none at the moment</${Badge}>`) },
-    { name: "Term", isNumber: true, isWideOnly: true, render: (replica) => formatNumber(replica.term) },
-    { name: "Committed entries", isNumber: true, isWideOnly: true, render: (replica) => formatNumber(replica.commit_index) },
-    { name: "Replication lag", isNumber: true, render: (replica) => (replica.role === "leader" ? pluralize(Math.max(0, ...Object.values(replica.lag)), "entry", "entries") : "–") },
+    {
+      name: "Leader",
+      render: (replica) =>
+        replica.role === "leader"
+          ? replica.node
+          : html`<${Badge} kind="bad">none at the moment</${Badge}>`,
+    },
+    {
+      name: "Term",
+      isNumber: true,
+      isWideOnly: true,
+      render: (replica) => formatNumber(replica.term),
+    },
+    {
+      name: "Committed entries",
+      isNumber: true,
+      isWideOnly: true,
+      render: (replica) => formatNumber(replica.commit_index),
+    },
+    {
+      name: "Replication lag",
+      isNumber: true,
+      render: (replica) =>
+        replica.role === "leader"
+          ? pluralize(Math.max(0, ...Object.values(replica.lag)), "entry", "entries")
+          : "–",
+    },
   ];
   const runningNodes = nodes.filter((node) => node.running).map((node) => node.name);
-  if (mayMove && runningNodes.length > 1) columns.push({ name: "Actions", render: (replica) => html`<${MoveLeader} replica=${replica} candidates=${runningNodes.filter((name) => name !== replica.node)} />` });
+  if (mayMove && runningNodes.length > 1)
+    columns.push({
+      name: "Actions",
+      render: (replica) =>
+        html`<${MoveLeader} replica=${replica} candidates=${runningNodes.filter((name) => name !== replica.node)} />`,
+    });
   const rows = [...groups.values()].sort((replica, other) => replica.group - other.group);
   return html`<section><h2>Raft groups</h2>
     <p class="quiet">The nodes replicate their data in these groups. If the leader of a group fails, the other nodes elect a new one, and the term goes up by one.</p>
-    ${mayMove && runningNodes.length > 1 && html`<div class="bar"><${DialogButton} label="Balance the leaders" title="Balance the leaders?" submitLabel="Balance them" action=${rebalance}
-      text="Each node will lead about the same number of groups. Clients wait for some milliseconds at most." /></div>`}
+    ${
+      mayMove &&
+      runningNodes.length > 1 &&
+      html`<div class="bar"><${DialogButton} label="Balance the leaders" title="Balance the leaders?" submitLabel="Balance them" action=${rebalance}
+      text="Each node will lead about the same number of groups. Clients wait for some milliseconds at most." /></div>`
+    }
     <${Table} label="Groups" columns=${columns} rows=${rows} keyOf=${(replica) => replica.group} /></section>`;
 }

@@ -1,6 +1,14 @@
 // Components that all pages share: names, links, errors, tables, dialogs and forms.
 
-import { html, isValidElement, useEffect, useId, useLayoutEffect, useRef, useState } from "./html.js";
+import {
+  html,
+  isValidElement,
+  useEffect,
+  useId,
+  useLayoutEffect,
+  useRef,
+  useState,
+} from "./html.js";
 import { formatNumber } from "./format.js";
 import { escapeHidden, splitHidden, toText } from "./values.js";
 
@@ -13,10 +21,13 @@ export function pageUrl(names, query = {}) {
 
 /** Allow line breaks after dots, dashes and similar separators. */
 const withBreakPoints = (string) =>
-  string.split(/(?<=[^\s\d][._\-/:@])(?=\S)/).flatMap((word, index) => (index ? [html`<wbr />`, word] : [word]));
+  string
+    .split(/(?<=[^\s\d][._\-/:@])(?=\S)/)
+    .flatMap((word, index) => (index ? [html`<wbr />`, word] : [word]));
 
 /** Shows an invisible character as its escape sequence. */
-const HiddenCharacter = ({ character }) => html`<i data-code=${escapeHidden(character)}><bdi hidden>${character}</bdi></i>`;
+const HiddenCharacter = ({ character }) =>
+  html`<i data-code=${escapeHidden(character)}><bdi hidden>${character}</bdi></i>`;
 
 /**
  * Shows a name or another user-supplied value. It can't change the direction of the surrounding text. If it
@@ -31,17 +42,23 @@ export function Name({ value }) {
 
 /** A template tag that wraps each value in `Name`: withNames`Queue ${name} was deleted.` */
 export const withNames = (strings, ...names) =>
-  strings.flatMap((string, index) => (index < names.length ? [string, html`<${Name} value=${names[index]} />`] : [string]));
+  strings.flatMap((string, index) =>
+    index < names.length ? [string, html`<${Name} value=${names[index]} />`] : [string],
+  );
 
 /** Wrap a value in `Name`, unless it is empty, an element or an array. */
 const asName = (value) =>
-  !value || isValidElement(value) || Array.isArray(value) ? value : html`<${Name} value=${value} />`;
+  !value || isValidElement(value) || Array.isArray(value)
+    ? value
+    : html`<${Name} value=${value} />`;
 
 /** A link to another page. Its text is `name`, or else its children. */
-export const Link = ({ to, name, children }) => html`<a href=${pageUrl(to)}>${asName(name) ?? children}</a>`;
+export const Link = ({ to, name, children }) =>
+  html`<a href=${pageUrl(to)}>${asName(name) ?? children}</a>`;
 
 /** Show the result of an action for a few seconds, and announce it to screen readers. */
-export const showToast = (result) => dispatchEvent(new CustomEvent("leveret-toast", { detail: result }));
+export const showToast = (result) =>
+  dispatchEvent(new CustomEvent("leveret-toast", { detail: result }));
 
 export function ErrorMessage({ error }) {
   if (!error) return null;
@@ -69,7 +86,10 @@ export const Badge = ({ kind = "", title, children }) =>
 export const DetailList = ({ entries }) => html`<dl class="facts">
   ${entries
     .filter(([, value]) => value != null && value !== "" && value !== false)
-    .map(([name, value]) => html`<div key=${name}><dt>${asName(name)}</dt><dd>${asName(value)}</dd></div>`)}
+    .map(
+      ([name, value]) =>
+        html`<div key=${name}><dt>${asName(name)}</dt><dd>${asName(value)}</dd></div>`,
+    )}
 </dl>`;
 
 /**
@@ -101,7 +121,8 @@ export function Table({ label, columns, rows, keyOf, sort, isDescending, onSort 
     <table>
       <thead><tr>
         ${columns.map(
-          (column) => html`<th key=${column.name} scope="col" class=${cellClass(column)} aria-sort=${ariaSort(column)}>${renderHeading(column)}</th>`,
+          (column) =>
+            html`<th key=${column.name} scope="col" class=${cellClass(column)} aria-sort=${ariaSort(column)}>${renderHeading(column)}</th>`,
         )}
       </tr></thead>
       <tbody>
@@ -147,7 +168,17 @@ export function Filter({ label, value, onChange }) {
 }
 
 /** One field of a form. */
-export function Field({ name, label, type = "text", value, options, hint, isRequired, rows = 4, list }) {
+export function Field({
+  name,
+  label,
+  type = "text",
+  value,
+  options,
+  hint,
+  isRequired,
+  rows = 4,
+  list,
+}) {
   const common = { name, required: isRequired, autocomplete: "off", spellcheck: false };
   if (type === "checkbox") {
     return html`<label class="check"><input type="checkbox" name=${name} defaultChecked=${value} /> ${label}</label>`;
@@ -171,7 +202,16 @@ export function Field({ name, label, type = "text", value, options, hint, isRequ
  * `fields` is a list, or a function that builds the list from the current values.
  * `preview` is a function that renders the effect of the current values.
  */
-export function Form({ fields, submitLabel, isDangerous, action, onDone, onCancel, preview, children }) {
+export function Form({
+  fields,
+  submitLabel,
+  isDangerous,
+  action,
+  onDone,
+  onCancel,
+  preview,
+  children,
+}) {
   const [error, setError] = useState(null);
   const [draft, setDraft] = useState({});
   const [isBusy, setBusy] = useState(false);
@@ -204,7 +244,17 @@ export function Form({ fields, submitLabel, isDangerous, action, onDone, onCance
 }
 
 /** A button that opens a confirmation dialog. `text` explains the effect, and `fields` are the inputs. */
-export function DialogButton({ label, title = label, text, fields = [], submitLabel = label, isDangerous, action, ariaLabel, preview }) {
+export function DialogButton({
+  label,
+  title = label,
+  text,
+  fields = [],
+  submitLabel = label,
+  isDangerous,
+  action,
+  ariaLabel,
+  preview,
+}) {
   const [isOpen, setOpen] = useState(false);
   const dialog = useRef(null);
   const headingId = useId();
@@ -217,11 +267,13 @@ export function DialogButton({ label, title = label, text, fields = [], submitLa
   };
   const close = () => dialog.current?.close();
   return html`<button type="button" class=${isDangerous && "danger-quiet"} aria-label=${ariaLabel} onClick=${() => setOpen(true)}>${label}</button>
-    ${isOpen &&
-    html`<dialog ref=${dialog} onClose=${onClose} aria-labelledby=${headingId}>
+    ${
+      isOpen &&
+      html`<dialog ref=${dialog} onClose=${onClose} aria-labelledby=${headingId}>
       <h2 id=${headingId}>${title}</h2>
       <${Form} fields=${fields} submitLabel=${submitLabel} isDangerous=${isDangerous} action=${action} preview=${preview} onDone=${close} onCancel=${close}>
         ${text && html`<p>${text}</p>`}
       </${Form}>
-    </dialog>`}`;
+    </dialog>`
+    }`;
 }

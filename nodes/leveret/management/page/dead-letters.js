@@ -9,14 +9,26 @@ import { useVhosts, VHOST_COLUMN, visibleColumns } from "./queues.js";
 import { formatNumber } from "./format.js";
 
 const sourceLinks = ({ vhost, dead_letters_of: names }) =>
-  names.map((name, index) => html`${index > 0 && ", "}<${Link} key=${name} to=${["queues", vhost, name]} name=${name} />`);
+  names.map(
+    (name, index) =>
+      html`${index > 0 && ", "}<${Link} key=${name} to=${["queues", vhost, name]} name=${name} />`,
+  );
 
 const COLUMNS = [
-  { name: "Queue", render: (queue) => html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />` },
+  {
+    name: "Queue",
+    render: (queue) =>
+      html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />`,
+  },
   VHOST_COLUMN,
   { name: "Messages", isNumber: true, render: (queue) => formatNumber(queue.messages) },
   { name: "They come from", isLong: true, render: sourceLinks },
-  { name: "Actions", render: (queue) => queue.messages_ready > 0 && html`<${SendBack} queue=${queue} name=${`Send all back from ${queue.name}`} />` },
+  {
+    name: "Actions",
+    render: (queue) =>
+      queue.messages_ready > 0 &&
+      html`<${SendBack} queue=${queue} name=${`Send all back from ${queue.name}`} />`,
+  },
 ];
 
 export function DeadLetters() {
@@ -27,6 +39,5 @@ export function DeadLetters() {
     <${Loaded} response=${deadLetterQueues}>${(rows) =>
       rows.length
         ? html`<${Table} label="Queues with dead letters" columns=${visibleColumns(COLUMNS, vhosts)} rows=${rows} keyOf=${(queue) => encodePath(queue.vhost, queue.name)} />`
-        : html`<${Empty}><p>No queue collects dead letters, so they are deleted. To keep them, name a dead-letter queue when you <${Link} to=${["queues"]}>add a queue</${Link}>, or set a <${Link} to=${["policies"]}>policy</${Link}>.</p></${Empty}>`
-    }</${Loaded}>`;
+        : html`<${Empty}><p>No queue collects dead letters, so they are deleted. To keep them, name a dead-letter queue when you <${Link} to=${["queues"]}>add a queue</${Link}>, or set a <${Link} to=${["policies"]}>policy</${Link}>.</p></${Empty}>`}</${Loaded}>`;
 }

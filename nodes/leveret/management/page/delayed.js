@@ -4,7 +4,17 @@ import { html } from "./html.js";
 import { encodePath, request } from "./api.js";
 import { BulkButton } from "./bulk.js";
 import { useLive } from "./live.js";
-import { Badge, DialogButton, Empty, Link, Loaded, Name, pageUrl, Table, withNames } from "./components.js";
+import {
+  Badge,
+  DialogButton,
+  Empty,
+  Link,
+  Loaded,
+  Name,
+  pageUrl,
+  Table,
+  withNames,
+} from "./components.js";
 import { useVhosts, VHOST_COLUMN, vhostFilter, visibleColumns } from "./queues.js";
 import { formatDateTime, formatDuration, formatNumber, formatSize, pluralize } from "./format.js";
 import { toText } from "./values.js";
@@ -12,23 +22,57 @@ import { toText } from "./values.js";
 const retryCount = (headers) => Number(headers.retries) - Number(headers["x-snoozes"] ?? 0);
 
 const DelayedTask = ({ headers, headers: { task, shadow } }) =>
-  task && html`<${Name} value=${toText(shadow || task)} />${retryCount(headers) > 0 && html` <${Badge} kind="warning">retry ${retryCount(headers)}</${Badge}>`}`;
+  task &&
+  html`<${Name} value=${toText(shadow || task)} />${retryCount(headers) > 0 && html` <${Badge} kind="warning">retry ${retryCount(headers)}</${Badge}>`}`;
 
 const COLUMNS = [
-  { name: "Due in", render: (message) => html`<span title=${formatDateTime(message.due_at_ms)}>${formatDuration(Number(message.due_at_ms) - Date.now())}</span>` },
+  {
+    name: "Due in",
+    render: (message) =>
+      html`<span title=${formatDateTime(message.due_at_ms)}>${formatDuration(Number(message.due_at_ms) - Date.now())}</span>`,
+  },
   { name: "Due at", isWideOnly: true, render: (message) => formatDateTime(message.due_at_ms) },
-  { name: "Queue", render: (message) => html`<${Link} to=${["queues", message.vhost, message.queue]} name=${message.queue} />` },
+  {
+    name: "Queue",
+    render: (message) =>
+      html`<${Link} to=${["queues", message.vhost, message.queue]} name=${message.queue} />`,
+  },
   VHOST_COLUMN,
   { name: "Task", render: (message) => html`<${DelayedTask} headers=${message.headers} />` },
   { name: "Routing key", isWideOnly: true, render: (message) => message.routing_key },
-  { name: "Body", isWideOnly: true, render: (message) => (message.headers.argsrepr ? [message.headers.argsrepr, message.headers.kwargsrepr ?? "{}"].filter((text) => text !== "{}").map(toText).join(" ") : message.payload_encoding === "string" ? message.payload : "binary") },
-  { name: "Size", isNumber: true, isWideOnly: true, render: (message) => formatSize(message.payload_bytes) },
-  { name: "Actions", render: (message) => html`<div class="buttons"><${DeliverNow} message=${message} /><${CancelMessage} message=${message} /></div>` },
+  {
+    name: "Body",
+    isWideOnly: true,
+    render: (message) =>
+      message.headers.argsrepr
+        ? [message.headers.argsrepr, message.headers.kwargsrepr ?? "{}"]
+            .filter((text) => text !== "{}")
+            .map(toText)
+            .join(" ")
+        : message.payload_encoding === "string"
+          ? message.payload
+          : "binary",
+  },
+  {
+    name: "Size",
+    isNumber: true,
+    isWideOnly: true,
+    render: (message) => formatSize(message.payload_bytes),
+  },
+  {
+    name: "Actions",
+    render: (message) =>
+      html`<div class="buttons"><${DeliverNow} message=${message} /><${CancelMessage} message=${message} /></div>`,
+  },
 ];
 
 function DeliverNow({ message }) {
   const run = async () => {
-    const result = await request("POST", `/queues${encodePath(message.vhost, message.queue)}/move`, { destination: message.queue, sequences: [message.sequence] });
+    const result = await request(
+      "POST",
+      `/queues${encodePath(message.vhost, message.queue)}/move`,
+      { destination: message.queue, sequences: [message.sequence] },
+    );
     if (!result.messages) throw new Error("This message is not waiting any more.");
     return withNames`The message is ready for the consumers of ${message.queue}.`;
   };
@@ -38,16 +82,29 @@ function DeliverNow({ message }) {
 
 /** One button for each queue that has a retry among these messages. */
 function DeliverRetries({ messages }) {
-  const retries = messages.filter(({ headers, delivery_count }) => delivery_count > 0 || retryCount(headers) > 0 || headers["x-leveret-attempts"] > 0);
-  const queues = new Map(retries.map(({ vhost, queue }) => [`/queues${encodePath(vhost, queue)}/retries`, queue]));
-  return queues.size > 0 && html`<div class="bar">${[...queues].map(([apiPath, queue]) => html`<${BulkButton} key=${apiPath} apiPaths=${[apiPath]} filters=${{}}
+  const retries = messages.filter(
+    ({ headers, delivery_count }) =>
+      delivery_count > 0 || retryCount(headers) > 0 || headers["x-leveret-attempts"] > 0,
+  );
+  const queues = new Map(
+    retries.map(({ vhost, queue }) => [`/queues${encodePath(vhost, queue)}/retries`, queue]),
+  );
+  return (
+    queues.size > 0 &&
+    html`<div class="bar">${[...queues].map(
+      ([apiPath, queue]) => html`<${BulkButton} key=${apiPath} apiPaths=${[apiPath]} filters=${{}}
     label=${withNames`Deliver the retries of ${queue} now`} action="deliver" noun="message" verb="delivered"
-    text="Fix the cause first, because this uses up an attempt. Other delayed messages keep their times." />`)}</div>`;
+    text="Fix the cause first, because this uses up an attempt. Other delayed messages keep their times." />`,
+    )}</div>`
+  );
 }
 
 function CancelMessage({ message }) {
   const run = async () => {
-    await request("DELETE", `/queues${encodePath(message.vhost, message.queue)}/delayed/${message.sequence}`);
+    await request(
+      "DELETE",
+      `/queues${encodePath(message.vhost, message.queue)}/delayed/${message.sequence}`,
+    );
     return "The message was deleted.";
   };
   return html`<${DialogButton} label="Cancel" ariaLabel=${`Cancel message ${message.sequence} of ${message.queue}`} title="Cancel this message?" submitLabel="Delete the message" isDangerous action=${run}
@@ -63,11 +120,12 @@ export function Delayed({ query: { vhost = "" } }) {
   return html`<h1>Delayed messages</h1>
     <p>These messages will be delivered later. To delay a message, set its header <code>x-delay</code> to a number of milliseconds.</p>
     ${vhosts.length > 1 && html`<div class="bar">${vhostFilter(vhosts, vhost, selectVhost)}</div>`}
-    <${Loaded} response=${delayed}>${(data) => html`${data.silent.length > 0 && html`<p class="quiet">Some messages are missing here, because ${data.silent.join(", ")} did not answer.</p>`}${
-      data.messages
-        ? html`<p role="status">${pluralize(data.messages, "message is", "messages are")} waiting in ${pluralize(data.queues, "queue")}.${data.messages > data.items.length && ` The table shows the next ${formatNumber(data.items.length)}.`}</p>
+    <${Loaded} response=${delayed}>${(data) =>
+      html`${data.silent.length > 0 && html`<p class="quiet">Some messages are missing here, because ${data.silent.join(", ")} did not answer.</p>`}${
+        data.messages
+          ? html`<p role="status">${pluralize(data.messages, "message is", "messages are")} waiting in ${pluralize(data.queues, "queue")}.${data.messages > data.items.length && ` The table shows the next ${formatNumber(data.items.length)}.`}</p>
             <${DeliverRetries} messages=${data.items} />
             <${Table} label="Delayed messages" columns=${visibleColumns(COLUMNS, vhosts)} rows=${data.items} keyOf=${(message) => encodePath(message.vhost, message.queue, message.sequence)} />`
-        : html`<${Empty}><p>No message is delayed.</p></${Empty}>`
-    }`}</${Loaded}>`;
+          : html`<${Empty}><p>No message is delayed.</p></${Empty}>`
+      }`}</${Loaded}>`;
 }

@@ -10,7 +10,9 @@ export function Diagnosis({ apiPath }) {
   useEffect(() => {
     let timer = 0;
     const poll = async () => {
-      const result = document.hidden ? null : await get(`${apiPath}/diagnosis`).catch((error) => ({ error }));
+      const result = document.hidden
+        ? null
+        : await get(`${apiPath}/diagnosis`).catch((error) => ({ error }));
       if (timer === null) return;
       if (result) setDiagnosis(result);
       timer = setTimeout(poll, POLL_INTERVAL_MS);

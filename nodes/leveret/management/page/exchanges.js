@@ -4,7 +4,21 @@ import { html, useState } from "./html.js";
 import { encodePath, exchangePathName, request } from "./api.js";
 import { ExchangeBalance } from "./balance.js";
 import { useLive } from "./live.js";
-import { Badge, DetailList, DialogButton, Empty, Filter, Form, Link, Loaded, Name, pageUrl, Pagination, Table, withNames } from "./components.js";
+import {
+  Badge,
+  DetailList,
+  DialogButton,
+  Empty,
+  Filter,
+  Form,
+  Link,
+  Loaded,
+  Name,
+  pageUrl,
+  Pagination,
+  Table,
+  withNames,
+} from "./components.js";
 import { parseJsonObject, publish, publishFields, TemplateSelect } from "./publish.js";
 import { useVhosts, VHOST_COLUMN, vhostField, visibleColumns } from "./queues.js";
 import { formatRate, pluralize } from "./format.js";
@@ -18,19 +32,38 @@ const TYPES = [
 ];
 
 const displayName = (name) => name || "(default)";
-const ExchangeLink = ({ vhost, name }) => html`<${Link} to=${["exchanges", vhost, exchangePathName(name)]} name=${displayName(name)} />`;
+const ExchangeLink = ({ vhost, name }) =>
+  html`<${Link} to=${["exchanges", vhost, exchangePathName(name)]} name=${displayName(name)} />`;
 const Arguments = ({ args }) => (Object.keys(args).length ? html`<${Name} value=${args} />` : null);
 
 const COLUMNS = [
-  { name: "Exchange", sort: "name", render: (exchange) => html`<${ExchangeLink} ...${exchange} />` },
+  {
+    name: "Exchange",
+    sort: "name",
+    render: (exchange) => html`<${ExchangeLink} ...${exchange} />`,
+  },
   VHOST_COLUMN,
   { name: "Type", sort: "type", render: (exchange) => exchange.type },
-  { name: "In", sort: "message_stats.publish_in_details.rate", isNumber: true, isWideOnly: true, render: (exchange) => formatRate(exchange.message_stats.publish_in_details.rate) },
-  { name: "Out", sort: "message_stats.publish_out_details.rate", isNumber: true, isWideOnly: true, render: (exchange) => formatRate(exchange.message_stats.publish_out_details.rate) },
+  {
+    name: "In",
+    sort: "message_stats.publish_in_details.rate",
+    isNumber: true,
+    isWideOnly: true,
+    render: (exchange) => formatRate(exchange.message_stats.publish_in_details.rate),
+  },
+  {
+    name: "Out",
+    sort: "message_stats.publish_out_details.rate",
+    isNumber: true,
+    isWideOnly: true,
+    render: (exchange) => formatRate(exchange.message_stats.publish_out_details.rate),
+  },
   {
     name: "Features",
     isWideOnly: true,
-    render: (exchange) => html`${!exchange.durable && html`<${Badge} title="The exchange is lost when the whole cluster stops">transient</${Badge}>`}
+    render: (
+      exchange,
+    ) => html`${!exchange.durable && html`<${Badge} title="The exchange is lost when the whole cluster stops">transient</${Badge}>`}
       ${exchange.auto_delete && html`<${Badge} title="The exchange is deleted with its last binding">auto-delete</${Badge}>`}
       ${exchange.internal && html`<${Badge} title="Programs cannot publish to it, only other exchanges can">internal</${Badge}>`}
       ${exchange.policy && html`<${Badge} title=${`The policy “${exchange.policy}” applies`}>policy</${Badge}>`}`,
@@ -39,7 +72,9 @@ const COLUMNS = [
 
 export function Exchanges({ query }) {
   const { name = "", sort = "", down = "", page = "1" } = query;
-  const [exchanges] = useLive(`/exchanges?${new URLSearchParams({ page, name, sort, sort_reverse: down === "1" })}`);
+  const [exchanges] = useLive(
+    `/exchanges?${new URLSearchParams({ page, name, sort, sort_reverse: down === "1" })}`,
+  );
   const vhosts = useVhosts();
   const navigate = (changes) => {
     location.hash = pageUrl(["exchanges"], { name, sort, down, ...changes });
@@ -47,8 +82,18 @@ export function Exchanges({ query }) {
   const fields = [
     { name: "name", label: "Name", isRequired: true },
     ...vhostField(vhosts),
-    { name: "type", label: "Type: where its messages go", type: "select", options: TYPES, value: "direct" },
-    { name: "alternate", label: "Alternate exchange", hint: "Gets the messages that match no binding. Leave empty to drop them, or return them to publishers that ask for it" },
+    {
+      name: "type",
+      label: "Type: where its messages go",
+      type: "select",
+      options: TYPES,
+      value: "direct",
+    },
+    {
+      name: "alternate",
+      label: "Alternate exchange",
+      hint: "Gets the messages that match no binding. Leave empty to drop them, or return them to publishers that ask for it",
+    },
   ];
   const add = async ({ name: newName, vhost = vhosts[0] ?? "/", type, alternate }) => {
     const options = alternate ? { "alternate-exchange": alternate } : {};
@@ -68,13 +113,16 @@ export function Exchanges({ query }) {
               keyOf=${(exchange) => encodePath(exchange.vhost, exchange.name)} sort=${sort || "name"} isDescending=${down === "1"}
               onSort=${(field, isDescending) => navigate({ sort: field, down: isDescending ? "1" : "" })} />
             <${Pagination} result=${data} onPage=${(pageNumber) => navigate({ page: pageNumber })} />`
-        : html`<${Empty}><p>No exchange has “${name}” in its name. <a href=${pageUrl(["exchanges"])}>Show all exchanges</a></p></${Empty}>`
-    }</${Loaded}>`;
+        : html`<${Empty}><p>No exchange has “${name}” in its name. <a href=${pageUrl(["exchanges"])}>Show all exchanges</a></p></${Empty}>`}</${Loaded}>`;
 }
 
 export function Exchange({ names: [, vhost, pathName] }) {
   const apiPath = `/exchanges${encodePath(vhost, pathName)}`;
-  const [exchange, outgoing, incoming] = useLive(apiPath, `${apiPath}/bindings/source?page=1`, `${apiPath}/bindings/destination?page=1`);
+  const [exchange, outgoing, incoming] = useLive(
+    apiPath,
+    `${apiPath}/bindings/source?page=1`,
+    `${apiPath}/bindings/destination?page=1`,
+  );
   if (exchange.error?.status === 404) {
     return html`<h1><${Name} value=${pathName} /></h1><${Empty}><p>This exchange does not exist, or was deleted. <${Link} to=${["exchanges"]}>See all exchanges</${Link}></p></${Empty}>`;
   }
@@ -83,18 +131,27 @@ export function Exchange({ names: [, vhost, pathName] }) {
     return html`<h1><${Name} value=${displayName(details.name)} />${vhost !== "/" && html` <small>in <${Name} value=${vhost} /></small>`}</h1>
       ${!isBuiltIn && html`<div class="bar"><${DeleteExchange} exchange=${details} apiPath=${apiPath} bindingCount=${outgoing.data?.total_count ?? 0} /></div>`}
       <section><h2>Details</h2><${DetailList} entries=${[
-        ["Type", details.type], ["Virtual host", details.vhost], ["Durable", details.durable ? "yes" : "no"], ["Policy", details.policy],
+        ["Type", details.type],
+        ["Virtual host", details.vhost],
+        ["Durable", details.durable ? "yes" : "no"],
+        ["Policy", details.policy],
         ...Object.entries(details.arguments).map(([name, value]) => [name, toText(value)]),
       ]} /></section>
       <${ExchangeBalance} exchange=${details} />
-      <${RouteTester} exchange=${details} apiPath=${apiPath} />
+      <${RouteTester} apiPath=${apiPath} />
       <section><h2>Sends messages to</h2><${Loaded} response=${outgoing}>${(rows) => html`<${Bindings} bindings=${rows} exchange=${details} />`}</${Loaded}>
         ${details.name !== "" && html`<${AddBinding} exchange=${details} />`}</section>
-      ${incoming.data?.items.length > 0 && html`<section><h2>Gets messages from</h2>
-        <ul>${incoming.data.items.map((binding) => html`<li key=${encodePath(binding.source, binding.properties_key)}><${ExchangeLink} vhost=${vhost} name=${binding.source} /> <${Name} value=${binding.routing_key} /></li>`)}</ul></section>`}
-      ${!details.internal && html`<section><h2>Publish</h2>
+      ${
+        incoming.data?.items.length > 0 &&
+        html`<section><h2>Gets messages from</h2>
+        <ul>${incoming.data.items.map((binding) => html`<li key=${encodePath(binding.source, binding.properties_key)}><${ExchangeLink} vhost=${vhost} name=${binding.source} /> <${Name} value=${binding.routing_key} /></li>`)}</ul></section>`
+      }
+      ${
+        !details.internal &&
+        html`<section><h2>Publish</h2>
         <${Form} submitLabel="Publish" fields=${[{ name: "key", label: "Routing key" }, ...publishFields]}
-          action=${({ key, ...message }) => publish(vhost, details.name, key, message)}><${TemplateSelect} /></${Form}></section>`}`;
+          action=${({ key, ...message }) => publish(vhost, details.name, key, message)}><${TemplateSelect} /></${Form}></section>`
+      }`;
   }}</${Loaded}>`;
 }
 
@@ -108,53 +165,89 @@ function DeleteExchange({ exchange, apiPath, bindingCount }) {
     text=${`The exchange will be deleted permanently, with ${pluralize(bindingCount, "binding")}. Programs that publish to it will get an error.`} />`;
 }
 
-function RouteTester({ exchange, apiPath }) {
+function RouteTester({ apiPath }) {
   const [route, setRoute] = useState(null);
   const run = async ({ routing_key, headers, queue }) => {
     setRoute(null);
-    setRoute(await request("POST", `${apiPath}/route`, { routing_key, queue: queue.trim(), headers: parseJsonObject(headers ?? "", "Headers") }));
+    setRoute(
+      await request("POST", `${apiPath}/route`, {
+        routing_key,
+        queue: queue.trim(),
+        headers: parseJsonObject(headers ?? "", "Headers"),
+      }),
+    );
   };
   const fields = [
     { name: "routing_key", label: "Routing key" },
     { name: "headers", label: "Headers", hint: 'Optional JSON, for example {"tenant": "north"}' },
-    { name: "queue", label: "Expected queue", hint: "Optional. If the message would not reach this queue, you see which binding is to blame." },
+    {
+      name: "queue",
+      label: "Expected queue",
+      hint: "Optional. If the message would not reach this queue, you see which binding is to blame.",
+    },
   ];
   return html`<section><h2>Where would a message go?</h2>
     <${Form} fields=${fields} submitLabel="Test" action=${run}><p class="quiet">This only tests the bindings, and publishes nothing.</p></${Form}>
-    ${route && html`<div role="status" class="route">
+    ${
+      route &&
+      html`<div role="status" class="route">
       <p><strong>${route.verdict}</strong></p>
       <ol>${route.ways.map((hop, index) => html`<li key=${index}><${Name} value=${displayName(hop.source)} /> → ${hop.destination_type} <b><${Name} value=${hop.destination} /></b>, <${RouteReason} hop=${hop} /></li>`)}</ol>
-      ${route.misses.length > 0 && html`<h3>Closest bindings that do not match</h3>
-        <ul>${route.misses.map((miss, index) => html`<li key=${index}><${Name} value=${miss.source} /> → ${miss.destination_type} <b><${Name} value=${miss.destination} /></b>: ${miss.reason}</li>`)}</ul>`}
-    </div>`}
+      ${
+        route.misses.length > 0 &&
+        html`<h3>Closest bindings that do not match</h3>
+        <ul>${route.misses.map((miss, index) => html`<li key=${index}><${Name} value=${miss.source} /> → ${miss.destination_type} <b><${Name} value=${miss.destination} /></b>: ${miss.reason}</li>`)}</ul>`
+      }
+    </div>`
+    }
   </section>`;
 }
 
 /** Explains why an exchange routes a message to a destination. */
-function RouteReason({ hop: { by, source_type: type, routing_key: key, arguments: bindingArguments } }) {
+function RouteReason({
+  hop: { by, source_type: type, routing_key: key, arguments: bindingArguments },
+}) {
   if (by === "name") return "because the routing key is the queue's name";
   if (by === "alternate") return "because no binding matches, and this is the alternate exchange";
   if (type === "fanout") return "because a fanout exchange sends to everything that is bound to it";
-  if (type === "headers") return html`because the headers match <${Arguments} args=${bindingArguments} />`;
-  if (type === "topic") return html`because the routing key matches the pattern <${Name} value=${key} />`;
+  if (type === "headers")
+    return html`because the headers match <${Arguments} args=${bindingArguments} />`;
+  if (type === "topic")
+    return html`because the routing key matches the pattern <${Name} value=${key} />`;
   if (type === "direct") return html`because the routing key is <${Name} value=${key} />`;
   return `for example: an exchange of the type ${type} distributes messages among its bindings`;
 }
 
 function Bindings({ bindings, exchange }) {
-  if (exchange.name === "") return html`<p class="quiet">The default exchange sends each message to the queue that has the routing key as its name.</p>`;
-  if (!bindings.items.length) return html`<p class="quiet">Nothing is bound yet, so messages that are published here are dropped. Bind a queue to receive them.</p>`;
+  if (exchange.name === "")
+    return html`<p class="quiet">The default exchange sends each message to the queue that has the routing key as its name.</p>`;
+  if (!bindings.items.length)
+    return html`<p class="quiet">Nothing is bound yet, so messages that are published here are dropped. Bind a queue to receive them.</p>`;
   const unbind = (binding) => async () => {
     const kind = binding.destination_type === "queue" ? "q" : "e";
-    await request("DELETE", `/bindings${encodePath(binding.vhost, "e", binding.source, kind, binding.destination, binding.properties_key)}`);
+    await request(
+      "DELETE",
+      `/bindings${encodePath(binding.vhost, "e", binding.source, kind, binding.destination, binding.properties_key)}`,
+    );
     return withNames`${binding.destination} is not bound any more.`;
   };
   const columns = [
-    { name: "To", render: (binding) => (binding.destination_type === "queue" ? html`queue <${Link} to=${["queues", binding.vhost, binding.destination]} name=${binding.destination} />` : html`exchange <${ExchangeLink} vhost=${binding.vhost} name=${binding.destination} />`) },
+    {
+      name: "To",
+      render: (binding) =>
+        binding.destination_type === "queue"
+          ? html`queue <${Link} to=${["queues", binding.vhost, binding.destination]} name=${binding.destination} />`
+          : html`exchange <${ExchangeLink} vhost=${binding.vhost} name=${binding.destination} />`,
+    },
     { name: "Routing key", render: (binding) => binding.routing_key },
     { name: "Arguments", render: (binding) => html`<${Arguments} args=${binding.arguments} />` },
-    { name: "Actions", render: (binding) => html`<${DialogButton} label="Unbind" ariaLabel=${`Unbind ${binding.destination} ${binding.routing_key}`} title="Remove this binding?" submitLabel="Remove it" isDangerous action=${unbind(binding)}
-        text=${withNames`${binding.destination} will get no more messages from ${binding.source} with the routing key “${binding.routing_key}”.`} />` },
+    {
+      name: "Actions",
+      render: (
+        binding,
+      ) => html`<${DialogButton} label="Unbind" ariaLabel=${`Unbind ${binding.destination} ${binding.routing_key}`} title="Remove this binding?" submitLabel="Remove it" isDangerous action=${unbind(binding)}
+        text=${withNames`${binding.destination} will get no more messages from ${binding.source} with the routing key “${binding.routing_key}”.`} />`,
+    },
   ];
   return html`<${Table} label="Bindings" columns=${columns} rows=${bindings.items} keyOf=${(binding) => encodePath(binding.destination_type, binding.destination, binding.properties_key)} />
     ${bindings.total_count > bindings.items.length && html`<p class="quiet">The table shows the first ${bindings.items.length} of ${bindings.total_count} bindings.</p>`}`;
@@ -163,12 +256,39 @@ function Bindings({ bindings, exchange }) {
 function AddBinding({ exchange }) {
   const fields = [
     { name: "destination", label: "Name", isRequired: true },
-    { name: "kind", label: "Kind", type: "select", value: "q", options: [["q", "a queue"], ["e", "an exchange"]] },
-    { name: "routing_key", label: exchange.type === "topic" ? "Pattern for routing keys, such as orders.*.new or orders.#" : "Routing key" },
-    ...(exchange.type === "headers" ? [{ name: "arguments", label: "Headers to match", hint: 'JSON, for example {"tenant": "north", "x-match": "any"}' }] : []),
+    {
+      name: "kind",
+      label: "Kind",
+      type: "select",
+      value: "q",
+      options: [
+        ["q", "a queue"],
+        ["e", "an exchange"],
+      ],
+    },
+    {
+      name: "routing_key",
+      label:
+        exchange.type === "topic"
+          ? "Pattern for routing keys, such as orders.*.new or orders.#"
+          : "Routing key",
+    },
+    ...(exchange.type === "headers"
+      ? [
+          {
+            name: "arguments",
+            label: "Headers to match",
+            hint: 'JSON, for example {"tenant": "north", "x-match": "any"}',
+          },
+        ]
+      : []),
   ];
   const run = async ({ destination, kind, routing_key, arguments: bindingArguments = "" }) => {
-    await request("POST", `/bindings${encodePath(exchange.vhost, "e", exchange.name, kind, destination)}`, { routing_key, arguments: parseJsonObject(bindingArguments, "Headers") });
+    await request(
+      "POST",
+      `/bindings${encodePath(exchange.vhost, "e", exchange.name, kind, destination)}`,
+      { routing_key, arguments: parseJsonObject(bindingArguments, "Headers") },
+    );
     return withNames`${destination} was bound.`;
   };
   return html`<div class="buttons"><${DialogButton} label="Bind" title=${withNames`Bind to ${exchange.name}`} submitLabel="Bind" fields=${fields} action=${run} /></div>`;

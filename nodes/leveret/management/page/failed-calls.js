@@ -26,7 +26,12 @@ function mergeGroups(batches) {
   const groups = new Map();
   for (const group of batches.flatMap((batch) => batch.groups)) {
     const earlier = groups.get(keyOf(group));
-    groups.set(keyOf(group), earlier ? { ...group, count: earlier.count + group.count, first_ms: earlier.first_ms } : group);
+    groups.set(
+      keyOf(group),
+      earlier
+        ? { ...group, count: earlier.count + group.count, first_ms: earlier.first_ms }
+        : group,
+    );
   }
   return [...groups.values()].sort((left, right) => right.count - left.count);
 }
@@ -40,7 +45,10 @@ function useSelection(apiPaths, filters) {
     const load = async () => {
       if (!isCurrent) return;
       const beganMs = Date.now();
-      const result = await select(apiPaths, { ...filters, details: CALLS_SHOWN }).then((data) => ({ data }), (error) => ({ error }));
+      const result = await select(apiPaths, { ...filters, details: CALLS_SHOWN }).then(
+        (data) => ({ data }),
+        (error) => ({ error }),
+      );
       // A row that disappears would take its open dialog with it.
       if (isCurrent && !document.querySelector("dialog[open]")) setResponse(result);
       setTimeout(load, 3000 + 10 * (Date.now() - beganMs));
@@ -53,7 +61,10 @@ function useSelection(apiPaths, filters) {
 
 export function FailedCalls({ vhost }) {
   const [queues] = useLive(`/failed-calls${encodePath(vhost)}`);
-  return queues.data?.length > 0 && html`<${Groups} vhost=${vhost} queues=${queues.data.map((row) => row.queue)} />`;
+  return (
+    queues.data?.length > 0 &&
+    html`<${Groups} vhost=${vhost} queues=${queues.data.map((row) => row.queue)} />`
+  );
 }
 
 function Groups({ vhost, queues }) {
@@ -63,7 +74,12 @@ function Groups({ vhost, queues }) {
   const pathOf = (queue) => `/failed-calls${encodePath(vhost, queue)}`;
   const [response, reload] = useSelection(queues.map(pathOf), filters);
   const buttons = (names, only, rerunLabel, discardLabel) => {
-    const common = { apiPaths: names.map(pathOf), filters: { ...filters, ...only }, noun: "failed call", onChange: reload };
+    const common = {
+      apiPaths: names.map(pathOf),
+      filters: { ...filters, ...only },
+      noun: "failed call",
+      onChange: reload,
+    };
     return html`<div class="buttons">
       <${BulkButton} ...${common} label=${rerunLabel} action="rerun" verb="sent again" text="Each call goes to its original queue once, with its ID and arguments. Fix the cause first." />
       <${BulkButton} ...${common} label=${discardLabel} action="discard" verb="discarded" isDangerous text="Discarded calls cannot be run again." /></div>`;
@@ -75,7 +91,11 @@ function Groups({ vhost, queues }) {
     { name: "Queue", isWideOnly: true, render: (group) => group.queue },
     { name: "First", isWideOnly: true, render: (group) => formatAgo(group.first_ms) },
     { name: "Last", isWideOnly: true, render: (group) => formatAgo(group.last_ms) },
-    { name: "Actions", render: ({ queue, task, error }) => buttons([queue], { task, error }, "Run these again", "Discard these") },
+    {
+      name: "Actions",
+      render: ({ queue, task, error }) =>
+        buttons([queue], { task, error }, "Run these again", "Discard these"),
+    },
   ];
   return html`<section><h2>Failed calls</h2>
     <div class="bar">
@@ -86,7 +106,8 @@ function Groups({ vhost, queues }) {
       ${response.data?.count > 0 && buttons(queues, {}, "Run all again", "Discard all")}
     </div>
     <${Loaded} response=${response}>${({ count, batches }) => {
-      if (!count) return html`<p class="quiet">${text || period ? "No failed call matches the filter." : "No failed calls are waiting."}</p>`;
+      if (!count)
+        return html`<p class="quiet">${text || period ? "No failed call matches the filter." : "No failed calls are waiting."}</p>`;
       const groups = mergeGroups(batches);
       const calls = batches.flatMap((batch) => batch.calls).slice(0, CALLS_SHOWN);
       return html`<${Table} label="Failed calls" columns=${columns} rows=${groups.slice(0, GROUPS_SHOWN)} keyOf=${keyOf} />
@@ -99,8 +120,13 @@ function Groups({ vhost, queues }) {
 const Call = ({ call }) => html`<details class="message">
   <summary><b><${Name} value=${call.task} /></b> <code>${toText(call.args)} ${call.kwargs !== "{}" && toText(call.kwargs)}</code></summary>
   <${DetailList} entries=${[
-    ["ID", call.id && html`<${TraceLink} id=${call.id} />`], ["Failed", formatDateTime(call.at_ms)], ["Worker", call.worker], ["Retries", formatNumber(call.retries)],
-    ["Exchange", call.exchange], ["Routing key", call.routing_key], ["Error", `${call.error}: ${call.message}`],
+    ["ID", call.id && html`<${TraceLink} id=${call.id} />`],
+    ["Failed", formatDateTime(call.at_ms)],
+    ["Worker", call.worker],
+    ["Retries", formatNumber(call.retries)],
+    ["Exchange", call.exchange],
+    ["Routing key", call.routing_key],
+    ["Error", `${call.error}: ${call.message}`],
   ]} />
   ${call.traceback && html`<pre>${toText(call.traceback)}</pre>`}
 </details>`;

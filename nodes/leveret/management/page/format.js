@@ -5,7 +5,9 @@ const oneDecimalFormat = new Intl.NumberFormat("en", { maximumFractionDigits: 1 
 
 export const formatNumber = (value) => (value == null ? "–" : defaultFormat.format(value));
 export const formatRate = (value) =>
-  value == null ? "–" : `${value < 10 ? oneDecimalFormat.format(value) : defaultFormat.format(Math.round(value))}/s`;
+  value == null
+    ? "–"
+    : `${value < 10 ? oneDecimalFormat.format(value) : defaultFormat.format(Math.round(value))}/s`;
 export const pluralize = (value, singular, plural = `${singular}s`) =>
   `${formatNumber(value)} ${value === 1 ? singular : plural}`;
 
@@ -22,7 +24,8 @@ export function formatDuration(ms) {
   const seconds = Math.max(Math.floor(ms / 1000), 0);
   if (seconds < 60) return `${seconds} s`;
   if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
-  if (seconds < 172800) return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
+  if (seconds < 172800)
+    return `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
   return `${Math.floor(seconds / 86400)} days`;
 }
 

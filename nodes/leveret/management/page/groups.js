@@ -11,11 +11,25 @@ export function MessageGroups({ apiPath }) {
   const [groups] = useLive(`${apiPath}/groups`);
   if (!groups.data?.length) return null;
   const columns = [
-    { name: "Group", render: (row) => html`${row.group ? html`<${Name} value=${row.group} />` : "(no group)"}${row.is_paused && html` <${Badge} kind="warning">paused</${Badge}>`}${row.limits?.map((limit) => html` <${Badge} key=${limit}>${limit}</${Badge}>`)}` },
+    {
+      name: "Group",
+      render: (row) =>
+        html`${row.group ? html`<${Name} value=${row.group} />` : "(no group)"}${row.is_paused && html` <${Badge} kind="warning">paused</${Badge}>`}${row.limits?.map((limit) => html` <${Badge} key=${limit}>${limit}</${Badge}>`)}`,
+    },
     { name: "Messages", isNumber: true, render: (row) => formatNumber(row.messages) },
-    { name: "In progress", isNumber: true, isWideOnly: true, render: (row) => formatNumber(row.in_progress) },
+    {
+      name: "In progress",
+      isNumber: true,
+      isWideOnly: true,
+      render: (row) => formatNumber(row.in_progress),
+    },
     { name: "Longest wait", isNumber: true, render: (row) => formatDuration(row.waited_s * 1000) },
-    { name: "Actions", render: (row) => row.group && html`<${GroupActions} row=${row} groupPath=${`${apiPath}/groups${encodePath(row.group)}`} />` },
+    {
+      name: "Actions",
+      render: (row) =>
+        row.group &&
+        html`<${GroupActions} row=${row} groupPath=${`${apiPath}/groups${encodePath(row.group)}`} />`,
+    },
   ];
   return html`<section><h2>Largest message groups</h2>
     <${Table} label="Message groups" columns=${columns} rows=${groups.data} keyOf=${(row) => row.group} />
@@ -23,7 +37,10 @@ export function MessageGroups({ apiPath }) {
 }
 
 function GroupActions({ row, groupPath }) {
-  const togglePause = () => request(row.is_paused ? "DELETE" : "PUT", `${groupPath}/paused`).catch((error) => showToast(error.message));
+  const togglePause = () =>
+    request(row.is_paused ? "DELETE" : "PUT", `${groupPath}/paused`).catch((error) =>
+      showToast(error.message),
+    );
   const purge = async () => {
     await request("DELETE", `${groupPath}/contents`);
     return withNames`The messages of group ${row.group} were deleted.`;

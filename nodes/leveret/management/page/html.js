@@ -16,7 +16,9 @@ const UNESCAPED_TAGS = new Set(["bdi", "pre", "option"]);
 function sanitizeChild(child, keepHidden) {
   if (Array.isArray(child)) return child.map((item) => sanitizeChild(item, keepHidden));
   if (typeof child === "string") return keepHidden ? child : escapeHidden(child);
-  return child === null || typeof child !== "object" || isValidElement(child) ? child : toJson(child);
+  return child === null || typeof child !== "object" || isValidElement(child)
+    ? child
+    : toJson(child);
 }
 
 function createElement(type, props, ...children) {

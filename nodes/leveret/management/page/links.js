@@ -24,18 +24,28 @@ export function Links() {
   const vhosts = useVhosts();
   const setButton = (label, component, example, hint) => {
     const fields = [
-      { name: "name", label: "Name", isRequired: true, hint: "An existing one with this name is replaced" },
+      {
+        name: "name",
+        label: "Name",
+        isRequired: true,
+        hint: "An existing one with this name is replaced",
+      },
       ...vhostField(vhosts),
       { name: "definition", label: "Definition", type: "textarea", value: example, hint },
     ];
     const action = async ({ name, vhost = vhosts[0] ?? "/", definition }) => {
-      await request("PUT", `/parameters/${component}${encodePath(vhost, name)}`, { value: parseJsonObject(definition, "Definition") });
+      await request("PUT", `/parameters/${component}${encodePath(vhost, name)}`, {
+        value: parseJsonObject(definition, "Definition"),
+      });
       return withNames`${name} was set.`;
     };
     return html`<${DialogButton} label=${label} fields=${fields} submitLabel="Set" action=${action} />`;
   };
   const restart = (link) => async () => {
-    const path = link.type === "shovel" ? `/shovels/vhost${encodePath(link.vhost, link.name)}` : `/federation-links/vhost${encodePath(link.vhost, link.id, link.node)}`;
+    const path =
+      link.type === "shovel"
+        ? `/shovels/vhost${encodePath(link.vhost, link.name)}`
+        : `/federation-links/vhost${encodePath(link.vhost, link.id, link.node)}`;
     await request("DELETE", `${path}/restart`);
     return withNames`The link of ${link.name} is restarting.`;
   };
@@ -49,14 +59,32 @@ export function Links() {
     { name: "Type", isWideOnly: true, render: (link) => TYPES[link.type] },
     { name: "From", isWideOnly: true, isLong: true, render: (link) => link.source },
     { name: "To", isWideOnly: true, isLong: true, render: (link) => link.destination },
-    { name: "State", isLong: true, render: (link) => [link.is_blocked ? "blocked by the destination" : link.state, link.reason].filter(Boolean).join(": ") },
+    {
+      name: "State",
+      isLong: true,
+      render: (link) =>
+        [link.is_blocked ? "blocked by the destination" : link.state, link.reason]
+          .filter(Boolean)
+          .join(": "),
+    },
     { name: "Node", isWideOnly: true, render: (link) => link.node ?? "" },
     { name: "Forwarded", isNumber: true, render: (link) => formatNumber(link.forwarded) },
-    { name: "Pending", isNumber: true, isWideOnly: true, render: (link) => formatNumber(link.pending) },
-    { name: "Actions", render: (link) => html`<div class="buttons">
+    {
+      name: "Pending",
+      isNumber: true,
+      isWideOnly: true,
+      render: (link) => formatNumber(link.pending),
+    },
+    {
+      name: "Actions",
+      render: (link) => html`<div class="buttons">
         ${link.node && html`<${DialogButton} label="Restart" ariaLabel=${`Restart ${link.name}`} title=${withNames`Restart the link of ${link.name}?`} text="It waits for its confirms, and then connects again." submitLabel="Restart the link" action=${restart(link)} />`}
-        ${link.type === "shovel" && html`<${DialogButton} label="Delete" ariaLabel=${`Delete ${link.name}`} title=${withNames`Delete shovel ${link.name}?`} submitLabel="Delete the shovel" isDangerous action=${remove(link)}
-          text=${link.ends.src_exchange ? "Its queue at the source will be deleted, too, with all messages in it." : "Messages that it has not moved yet stay in their queue."} />`}</div>` },
+        ${
+          link.type === "shovel" &&
+          html`<${DialogButton} label="Delete" ariaLabel=${`Delete ${link.name}`} title=${withNames`Delete shovel ${link.name}?`} submitLabel="Delete the shovel" isDangerous action=${remove(link)}
+          text=${link.ends.src_exchange ? "Its queue at the source will be deleted, too, with all messages in it." : "Messages that it has not moved yet stay in their queue."} />`
+        }</div>`,
+    },
   ];
   return html`<h1>Links</h1>
     <p>Shovels and federation links move messages between brokers. A link's counts start again when it moves to another node.</p>
@@ -65,6 +93,5 @@ export function Links() {
     <${Loaded} response=${links}>${(rows) =>
       rows.length
         ? html`<${Table} label="Links" columns=${visibleColumns(columns, vhosts)} rows=${rows} keyOf=${(link) => link.id} />`
-        : html`<${Empty}><p>There are no links yet. Set a shovel, or set an upstream and a policy that names it.</p></${Empty}>`
-    }</${Loaded}>`;
+        : html`<${Empty}><p>There are no links yet. Set a shovel, or set an upstream and a policy that names it.</p></${Empty}>`}</${Loaded}>`;
 }

@@ -42,7 +42,10 @@ function watch(paths, onUpdate) {
     source.onmessage = (event) => {
       const { path, status, changes } = parseJson(event.data);
       const previous = responses[path]?.body;
-      const body = changes.reduce((old, [keyPath, value]) => applyChange(old, keyPath, value), previous);
+      const body = changes.reduce(
+        (old, [keyPath, value]) => applyChange(old, keyPath, value),
+        previous,
+      );
       if (status === 401 && body.error === "not_authorized") {
         close();
         resumeSession();
@@ -64,7 +67,8 @@ function watch(paths, onUpdate) {
   // Perhaps only the token has expired, because the computer was asleep or the node was down.
   function resumeSession() {
     timer = setTimeout(open, RECONNECT_DELAY_MS);
-    const logOutWithout = (session) => !session && !hasEnded && dispatchEvent(new Event("leveret-logout"));
+    const logOutWithout = (session) =>
+      !session && !hasEnded && dispatchEvent(new Event("leveret-logout"));
     fetchSession().then(logOutWithout, () => {}); // If the node doesn't answer, the stream tries again.
   }
 
@@ -128,7 +132,11 @@ const histories = new Map();
 export function seedHistory(name, columns) {
   const now = Math.floor(Date.now() / 1000);
   const indexes = columns[0].map((_, index) => index).filter((index) => columns[0][index] < now);
-  if (indexes.length) histories.set(name, columns.map((column) => indexes.map((index) => column[index])));
+  if (indexes.length)
+    histories.set(
+      name,
+      columns.map((column) => indexes.map((index) => column[index])),
+    );
 }
 
 /**

@@ -6,14 +6,31 @@ import { useLive } from "./live.js";
 import { Badge, Empty, Filter, Loaded, Name, pageUrl, Table } from "./components.js";
 import { formatTime } from "./format.js";
 
-const LEVELS = [["info", "all"], ["warning", "warnings and errors"], ["error", "errors"]];
+const LEVELS = [
+  ["info", "all"],
+  ["warning", "warnings and errors"],
+  ["error", "errors"],
+];
 const BADGE_KINDS = { warning: "warning", error: "bad", critical: "bad" };
 
 const COLUMNS = [
   { name: "Time", render: (entry) => formatTime(entry.time_ms) },
-  { name: "Event", isLong: true, render: (entry) => html`${BADGE_KINDS[entry.level] && html`<${Badge} kind=${BADGE_KINDS[entry.level]}>${entry.level}</${Badge}> `}<${Name} value=${entry.message} />
-      ${entry.stack && html`<details><summary>Stack trace</summary><pre>${entry.stack}</pre></details>`}` },
-  { name: "Details", isLong: true, render: (entry) => Object.entries(entry.fields).map(([name, value]) => html`<code>${name}=<${Name} value=${value} /></code> `) },
+  {
+    name: "Event",
+    isLong: true,
+    render: (
+      entry,
+    ) => html`${BADGE_KINDS[entry.level] && html`<${Badge} kind=${BADGE_KINDS[entry.level]}>${entry.level}</${Badge}> `}<${Name} value=${entry.message} />
+      ${entry.stack && html`<details><summary>Stack trace</summary><pre>${entry.stack}</pre></details>`}`,
+  },
+  {
+    name: "Details",
+    isLong: true,
+    render: (entry) =>
+      Object.entries(entry.fields).map(
+        ([name, value]) => html`<code>${name}=<${Name} value=${value} /></code> `,
+      ),
+  },
   { name: "Logger", isWideOnly: true, render: (entry) => entry.logger.replace(/^leveret\./, "") },
 ];
 
@@ -43,6 +60,5 @@ function LogTable({ apiPath }) {
     rows.length
       ? html`<p class="quiet">The newest events come first. Older ones are in the log file of the node.</p>
           <${Table} label="Events" columns=${COLUMNS} rows=${rows} keyOf=${(entry) => entry.number} />`
-      : html`<${Empty}><p>There have been no such events since the node started.</p></${Empty}>`
-  }</${Loaded}>`;
+      : html`<${Empty}><p>There have been no such events since the node started.</p></${Empty}>`}</${Loaded}>`;
 }

@@ -2,7 +2,15 @@
 
 import { html, useEffect, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
-import { Badge, DetailList, DialogButton, ErrorMessage, Name, pageUrl, withNames } from "./components.js";
+import {
+  Badge,
+  DetailList,
+  DialogButton,
+  ErrorMessage,
+  Name,
+  pageUrl,
+  withNames,
+} from "./components.js";
 import { isEmpty, systemWarning } from "./queues.js";
 import { formatAgo, formatDateTime, formatNumber, formatSize, pluralize } from "./format.js";
 import { TraceLink } from "./trace.js";
@@ -15,10 +23,15 @@ const BODY_BYTES = 4096;
 export async function moveAll(vhost, source, destination, limit) {
   let moved = 0;
   for (;;) {
-    const result = await request("POST", `/queues${encodePath(vhost, source)}/move`, { destination, count: limit - moved });
+    const result = await request("POST", `/queues${encodePath(vhost, source)}/move`, {
+      destination,
+      count: limit - moved,
+    });
     moved += result.messages;
-    if (result.end === "full") throw new Error(`${pluralize(moved, "message")} moved to ${destination}, which is full now.`);
-    if (result.end !== "more" || moved >= limit) return withNames`${pluralize(moved, "message")} moved to ${destination}.`;
+    if (result.end === "full")
+      throw new Error(`${pluralize(moved, "message")} moved to ${destination}, which is full now.`);
+    if (result.end !== "more" || moved >= limit)
+      return withNames`${pluralize(moved, "message")} moved to ${destination}.`;
   }
 }
 
@@ -31,12 +44,17 @@ async function returnDeadLetters({ vhost, name, messages_ready: readyCount }) {
   const moved = new Map();
   const failures = new Map();
   let remaining = readyCount;
-  for (let after = 0; after !== null && remaining > 0; ) {
+  for (let after = 0; after !== null && remaining > 0;) {
     const { queues, last } = await get(`${apiPath}/origins?after=${after}`);
     for (const origin of queues) {
-      for (let end = "more"; end === "more" && remaining > 0 && !failures.has(origin); ) {
+      for (let end = "more"; end === "more" && remaining > 0 && !failures.has(origin);) {
         try {
-          const result = await request("POST", `${apiPath}/move`, { destination: origin, origin, after, count: remaining });
+          const result = await request("POST", `${apiPath}/move`, {
+            destination: origin,
+            origin,
+            after,
+            count: remaining,
+          });
           moved.set(origin, (moved.get(origin) ?? 0) + result.messages);
           remaining -= result.messages;
           end = result.end;
@@ -48,10 +66,24 @@ async function returnDeadLetters({ vhost, name, messages_ready: readyCount }) {
     }
     after = last;
   }
-  const movedLines = [...moved].filter(([, total]) => total).map(([queue, total]) => `${pluralize(total, "message")} went back to ${queue}.`);
-  const failureLines = [...failures].map(([queue, reason]) => `Messages from ${queue} stay here: ${reason.replace(/\.$/, "")}.`);
-  const remainderLines = remaining > 0 ? [`${pluralize(remaining, "message stays", "messages stay")} here, because ${remaining === 1 ? "it is no dead letter" : "they are no dead letters"}.`] : [];
-  const report = [...(movedLines.length + failureLines.length ? [...movedLines, ...failureLines] : ["There are no dead letters here."]), ...remainderLines].join(" ");
+  const movedLines = [...moved]
+    .filter(([, total]) => total)
+    .map(([queue, total]) => `${pluralize(total, "message")} went back to ${queue}.`);
+  const failureLines = [...failures].map(
+    ([queue, reason]) => `Messages from ${queue} stay here: ${reason.replace(/\.$/, "")}.`,
+  );
+  const remainderLines =
+    remaining > 0
+      ? [
+          `${pluralize(remaining, "message stays", "messages stay")} here, because ${remaining === 1 ? "it is no dead letter" : "they are no dead letters"}.`,
+        ]
+      : [];
+  const report = [
+    ...(movedLines.length + failureLines.length
+      ? [...movedLines, ...failureLines]
+      : ["There are no dead letters here."]),
+    ...remainderLines,
+  ].join(" ");
   if (failureLines.length) throw new Error(report);
   return report;
 }
@@ -63,7 +95,9 @@ export function Messages({ queue, apiPath }) {
   const [selected, setSelected] = useState([]);
   const load = async (start, { keepsSelection } = {}) => {
     try {
-      const peeked = await get(`${apiPath}/peek?offset=${start}&count=${PAGE_SIZE}&body_bytes=${BODY_BYTES}`);
+      const peeked = await get(
+        `${apiPath}/peek?offset=${start}&count=${PAGE_SIZE}&body_bytes=${BODY_BYTES}`,
+      );
       setMessages(peeked);
       setOffset(start);
       if (!keepsSelection) setSelected([]);
@@ -84,7 +118,9 @@ export function Messages({ queue, apiPath }) {
     if (!messages?.length) load(0, { keepsSelection: true });
   }, [isQueueEmpty]);
   const select = (sequence, isSelected) =>
-    setSelected((previous) => (isSelected ? [...previous, sequence] : previous.filter((item) => item !== sequence)));
+    setSelected((previous) =>
+      isSelected ? [...previous, sequence] : previous.filter((item) => item !== sequence),
+    );
   const reloadPage = () => load(offset);
   return html`<section><h2>Messages</h2>
     <p class="quiet">Looking at messages does not change them, and consumers still get them. <a href=${pageUrl(["search"], { queue: queue.name })}>Search in this queue</a></p>
@@ -102,7 +138,8 @@ export function Messages({ queue, apiPath }) {
   </section>`;
 }
 
-const originOf = (message) => message.headers["x-first-death-queue"] && toText(message.headers["x-first-death-queue"]);
+const originOf = (message) =>
+  message.headers["x-first-death-queue"] && toText(message.headers["x-first-death-queue"]);
 
 /** The buttons that act on the selected messages. */
 function SelectionActions({ queue, apiPath, messages, onDone }) {
@@ -118,17 +155,32 @@ function SelectionActions({ queue, apiPath, messages, onDone }) {
   const move = async (destination, subset = messages) => {
     const sequences = subset.map((message) => message.sequence);
     const result = await request("POST", `${apiPath}/move`, { destination, sequences });
-    if (result.messages === subset.length) return withNames`${pluralize(result.messages, "message")} moved to ${destination}.`;
-    const reason = result.end === "full" ? "because that queue is full" : "because consumers have them, or they are gone";
-    throw new Error(`${pluralize(result.messages, "message")} moved to ${destination}. The others did not, ${reason}.`);
+    if (result.messages === subset.length)
+      return withNames`${pluralize(result.messages, "message")} moved to ${destination}.`;
+    const reason =
+      result.end === "full"
+        ? "because that queue is full"
+        : "because consumers have them, or they are gone";
+    throw new Error(
+      `${pluralize(result.messages, "message")} moved to ${destination}. The others did not, ${reason}.`,
+    );
   };
   const sendBack = async () => {
     const reports = [];
-    for (const origin of new Set(messages.map(originOf))) reports.push(await move(origin, messages.filter((message) => originOf(message) === origin)), " ");
+    for (const origin of new Set(messages.map(originOf)))
+      reports.push(
+        await move(
+          origin,
+          messages.filter((message) => originOf(message) === origin),
+        ),
+        " ",
+      );
     return reports;
   };
   const remove = async () => {
-    const result = await request("POST", `${apiPath}/discard`, { sequences: messages.map((message) => message.sequence) });
+    const result = await request("POST", `${apiPath}/discard`, {
+      sequences: messages.map((message) => message.sequence),
+    });
     return `${pluralize(result.messages, "message was", "messages were")} deleted.`;
   };
   return html`<div class="bar" role="group" aria-label="Selected messages">
@@ -144,7 +196,14 @@ function SelectionActions({ queue, apiPath, messages, onDone }) {
 function DeadLetterBar({ queue, messages, onDone }) {
   const origins = [...new Set(messages.map(originOf).filter(Boolean))];
   if (!origins.length) return null;
-  const reasons = [...new Set(messages.map((message) => message.headers["x-first-death-reason"]).filter(Boolean).map(toText))];
+  const reasons = [
+    ...new Set(
+      messages
+        .map((message) => message.headers["x-first-death-reason"])
+        .filter(Boolean)
+        .map(toText),
+    ),
+  ];
   return html`<div class="bar">
     <span>These are dead letters from ${origins.join(", ")} (${reasons.join(", ")}).</span>
     <${SendBack} queue=${queue} onDone=${onDone} />
@@ -166,7 +225,10 @@ export function SendBack({ queue, name, onDone }) {
 export function Message({ message, isSelected, onSelect }) {
   const { holder } = message;
   const preview = message.payload_encoding === "string" ? message.payload.slice(0, 200) : "binary";
-  const id = (message.headers.task && message.headers.id) || message.properties.message_id || message.properties.correlation_id;
+  const id =
+    (message.headers.task && message.headers.id) ||
+    message.properties.message_id ||
+    message.properties.correlation_id;
   const maySelect = onSelect && (message.state === "ready" || message.state === "delayed");
   return html`<div class="message">
     ${onSelect && html`<input type="checkbox" aria-label=${`Select message ${message.position + 1}`} checked=${isSelected} disabled=${!maySelect} onChange=${(event) => onSelect(message.sequence, event.target.checked)} />`}
@@ -182,7 +244,10 @@ export function Message({ message, isSelected, onSelect }) {
       ["Timeline", id && html`<${TraceLink} id=${toText(id)} />`],
       ["Exchange", message.exchange || "default"],
       ["Size", formatSize(message.payload_bytes)],
-      ["Delivered to", holder && `${holder.connection ?? `node ${holder.node}`}, ${formatAgo(holder.since_ms)}`],
+      [
+        "Delivered to",
+        holder && `${holder.connection ?? `node ${holder.node}`}, ${formatAgo(holder.since_ms)}`,
+      ],
       ["Earlier deliveries", message.delivery_count > 0 && formatNumber(message.delivery_count)],
       ["Due", message.due_at_ms && formatDateTime(message.due_at_ms)],
       ["Expires", message.expires_at_ms && formatDateTime(message.expires_at_ms)],

@@ -27,11 +27,18 @@ export function Health({ nodes }) {
   }
   return html`<${Loaded} response=${nodes}>${(allNodes) => {
     const running = allNodes.filter((node) => node.running);
-    const leader = running.find((node) => node.raft.some((replica) => replica.group === 0 && replica.role === "leader"));
-    const alarms = allNodes.filter((node) => node.mem_alarm || node.disk_free_alarm || node.disk_slow);
+    const leader = running.find((node) =>
+      node.raft.some((replica) => replica.group === 0 && replica.role === "leader"),
+    );
+    const alarms = allNodes.filter(
+      (node) => node.mem_alarm || node.disk_free_alarm || node.disk_slow,
+    );
     const isHealthy = running.length === allNodes.length && leader && !alarms.length;
     const hasMajority = running.some((node) => node.has_majority);
-    const nodesUp = running.length === allNodes.length ? `${pluralize(allNodes.length, "node")} running` : `${running.length} of ${pluralize(allNodes.length, "node")} running`;
+    const nodesUp =
+      running.length === allNodes.length
+        ? `${pluralize(allNodes.length, "node")} running`
+        : `${running.length} of ${pluralize(allNodes.length, "node")} running`;
     const text = [
       nodesUp,
       !hasMajority ? "no majority" : leader ? `${leader.name} leads` : "no leader at the moment",
@@ -43,11 +50,34 @@ export function Health({ nodes }) {
 }
 
 const NODE_COLUMNS = [
-  { name: "Node", render: (node) => html`<${Name} value=${node.name} />${!node.running && html` <${Badge} kind="bad">does not answer</${Badge}>`}` },
-  { name: "Memory", render: (node) => node.running && html`${node.mem_limit > 0 && html`<progress max=${node.mem_limit} value=${node.mem_used} aria-label=${`Memory of ${node.name}`} /> `}${node.mem_used ? formatSize(node.mem_used) : "unknown"}${node.mem_limit > 0 && ` of ${formatSize(node.mem_limit)}`} ${node.mem_alarm && html`<${Badge} kind="bad">too much</${Badge}>`}` },
-  { name: "Free disk space", render: (node) => node.running && html`${formatSize(node.disk_free)} ${node.disk_free_alarm && html`<${Badge} kind="bad">too little</${Badge}>`} ${node.disk_slow && html`<${Badge} kind="bad">slow disk</${Badge}>`}` },
-  { name: "Connections", isNumber: true, isWideOnly: true, render: (node) => formatNumber(node.sockets_used) },
-  { name: "Running for", isWideOnly: true, render: (node) => node.running && formatDuration(node.uptime) },
+  {
+    name: "Node",
+    render: (node) =>
+      html`<${Name} value=${node.name} />${!node.running && html` <${Badge} kind="bad">does not answer</${Badge}>`}`,
+  },
+  {
+    name: "Memory",
+    render: (node) =>
+      node.running &&
+      html`${node.mem_limit > 0 && html`<progress max=${node.mem_limit} value=${node.mem_used} aria-label=${`Memory of ${node.name}`} /> `}${node.mem_used ? formatSize(node.mem_used) : "unknown"}${node.mem_limit > 0 && ` of ${formatSize(node.mem_limit)}`} ${node.mem_alarm && html`<${Badge} kind="bad">too much</${Badge}>`}`,
+  },
+  {
+    name: "Free disk space",
+    render: (node) =>
+      node.running &&
+      html`${formatSize(node.disk_free)} ${node.disk_free_alarm && html`<${Badge} kind="bad">too little</${Badge}>`} ${node.disk_slow && html`<${Badge} kind="bad">slow disk</${Badge}>`}`,
+  },
+  {
+    name: "Connections",
+    isNumber: true,
+    isWideOnly: true,
+    render: (node) => formatNumber(node.sockets_used),
+  },
+  {
+    name: "Running for",
+    isWideOnly: true,
+    render: (node) => node.running && formatDuration(node.uptime),
+  },
 ];
 
 function Totals({ overview }) {
@@ -61,7 +91,10 @@ function Totals({ overview }) {
   ];
   return html`<dl class="totals">${rows
     .filter(([, value]) => value != null)
-    .map(([name, value]) => html`<div key=${name}><dt>${name}</dt><dd>${formatNumber(value)}</dd></div>`)}</dl>`;
+    .map(
+      ([name, value]) =>
+        html`<div key=${name}><dt>${name}</dt><dd>${formatNumber(value)}</dd></div>`,
+    )}</dl>`;
 }
 
 /** Loads the last 15 minutes of samples from the nodes, then shows the charts. */
@@ -69,11 +102,13 @@ function ChartsWithHistory(props) {
   const [isReady, setReady] = useState(false);
   useEffect(() => {
     const markReady = () => setReady(true);
-    get("/history").then((history) => {
-      const times = history.times_ms.map((ms) => Math.floor(ms / 1000));
-      seedHistory("rates", [times, history.published, history.delivered, history.acknowledged]);
-      seedHistory("backlog", [[...times], history.ready, history.unacknowledged]);
-    }).then(markReady, markReady);
+    get("/history")
+      .then((history) => {
+        const times = history.times_ms.map((ms) => Math.floor(ms / 1000));
+        seedHistory("rates", [times, history.published, history.delivered, history.acknowledged]);
+        seedHistory("backlog", [[...times], history.ready, history.unacknowledged]);
+      })
+      .then(markReady, markReady);
   }, []);
   return isReady && html`<${Charts} ...${props} />`;
 }
@@ -85,12 +120,18 @@ function Charts({ overview: { message_stats: stats, queue_totals: totals } }) {
     ["delivered", "--second", stats.deliver_get_details],
     ["acknowledged", "--third", stats.ack_details],
   ].filter(([, , details]) => details);
-  const rates = recordSample(stats.publish_details ? "rates" : "delivery rates", lines.map(([, , details]) => details.rate));
+  const rates = recordSample(
+    stats.publish_details ? "rates" : "delivery rates",
+    lines.map(([, , details]) => details.rate),
+  );
   const backlog = recordSample("backlog", [totals.messages_ready, totals.messages_unacknowledged]);
   return html`<div class="charts">
     <${Chart} title="Messages per second" history=${rates} format=${formatRate}
       series=${lines.map(([label, colour]) => [label, colour])} />
     <${Chart} title="Messages in queues" history=${backlog} format=${formatNumber}
-      series=${[["ready", "--first"], ["unacknowledged", "--second"]]} />
+      series=${[
+        ["ready", "--first"],
+        ["unacknowledged", "--second"],
+      ]} />
   </div>`;
 }

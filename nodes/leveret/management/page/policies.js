@@ -8,19 +8,36 @@ import { parseJsonObject } from "./publish.js";
 import { useVhosts, VHOST_COLUMN, vhostField, visibleColumns } from "./queues.js";
 import { formatNumber, pluralize } from "./format.js";
 
-const APPLY_TO_OPTIONS = [["queues", "queues"], ["exchanges", "exchanges"], ["all", "both"]];
+const APPLY_TO_OPTIONS = [
+  ["queues", "queues"],
+  ["exchanges", "exchanges"],
+  ["all", "both"],
+];
 
 /** How long to wait after the last keystroke. */
 const DEBOUNCE_MS = 300;
 
 /** Shows what a policy would match while the user types it. Errors are left for the form to report. */
-function Preview({ vhost, name = "", pattern = "", priority = "0", definition = "{}", "apply-to": applyTo = "queues" }) {
+function Preview({
+  vhost,
+  name = "",
+  pattern = "",
+  priority = "0",
+  definition = "{}",
+  "apply-to": applyTo = "queues",
+}) {
   const [matches, setMatches] = useState(null);
   useEffect(() => {
     let isCancelled = false;
     const load = async () => {
       try {
-        const params = new URLSearchParams({ name, pattern, priority: priority || "0", definition: definition || "{}", "apply-to": applyTo });
+        const params = new URLSearchParams({
+          name,
+          pattern,
+          priority: priority || "0",
+          definition: definition || "{}",
+          "apply-to": applyTo,
+        });
         const result = await get(`/policy-matches${encodePath(vhost)}?${params}`);
         if (!isCancelled) setMatches(result);
       } catch {
@@ -36,27 +53,69 @@ function Preview({ vhost, name = "", pattern = "", priority = "0", definition = 
   if (!matches) return null;
   const { queues, exchanges, others, names } = matches;
   const ellipsis = queues + exchanges > names.length ? " …" : "";
-  return html`<p class="preview" role="status">${queues + exchanges
-    ? html`Applies to <b>${[queues && pluralize(queues, "queue"), exchanges && pluralize(exchanges, "exchange")].filter(Boolean).join(" and ")}</b>: ${names.map((matchedName, index) => html`${index > 0 && ", "}<${Name} value=${matchedName || "(default)"} />`)}${ellipsis}`
-    : "No queue or exchange matches yet. The policy will apply to new ones."}
+  return html`<p class="preview" role="status">${
+    queues + exchanges
+      ? html`Applies to <b>${[queues && pluralize(queues, "queue"), exchanges && pluralize(exchanges, "exchange")].filter(Boolean).join(" and ")}</b>: ${names.map((matchedName, index) => html`${index > 0 && ", "}<${Name} value=${matchedName || "(default)"} />`)}${ellipsis}`
+      : "No queue or exchange matches yet. The policy will apply to new ones."
+  }
     ${others > 0 && ` Another ${formatNumber(others)} would match, but have a policy with a higher priority.`}</p>`;
 }
 
 export function Policies() {
   const [policies] = useLive("/policies");
   const vhosts = useVhosts();
-  const setPolicy = async ({ name, vhost = vhosts[0] ?? "/", pattern, priority, definition, ...rest }) => {
-    const body = { pattern, priority: Number(priority), definition: parseJsonObject(definition, "Settings"), "apply-to": rest["apply-to"] };
+  const setPolicy = async ({
+    name,
+    vhost = vhosts[0] ?? "/",
+    pattern,
+    priority,
+    definition,
+    ...rest
+  }) => {
+    const body = {
+      pattern,
+      priority: Number(priority),
+      definition: parseJsonObject(definition, "Settings"),
+      "apply-to": rest["apply-to"],
+    };
     await request("PUT", `/policies${encodePath(vhost, name)}`, body);
     return withNames`Policy ${name} was set.`;
   };
   const fields = [
-    { name: "name", label: "Name", isRequired: true, hint: "An existing policy with this name is replaced" },
+    {
+      name: "name",
+      label: "Name",
+      isRequired: true,
+      hint: "An existing policy with this name is replaced",
+    },
     ...vhostField(vhosts),
-    { name: "pattern", label: "Pattern for names", isRequired: true, hint: "A regular expression, for example ^orders" },
-    { name: "apply-to", label: "Applies to", type: "select", options: APPLY_TO_OPTIONS, value: "queues" },
-    { name: "priority", label: "Priority", type: "number", value: 0, hint: "If several policies match a name, only the one with the highest priority applies" },
-    { name: "definition", label: "Settings", type: "textarea", value: '{"max-length": 100000}', hint: 'JSON. You can also use "message-ttl", "dead-letter-exchange", "max-length-bytes", "overflow" and "expires"' },
+    {
+      name: "pattern",
+      label: "Pattern for names",
+      isRequired: true,
+      hint: "A regular expression, for example ^orders",
+    },
+    {
+      name: "apply-to",
+      label: "Applies to",
+      type: "select",
+      options: APPLY_TO_OPTIONS,
+      value: "queues",
+    },
+    {
+      name: "priority",
+      label: "Priority",
+      type: "number",
+      value: 0,
+      hint: "If several policies match a name, only the one with the highest priority applies",
+    },
+    {
+      name: "definition",
+      label: "Settings",
+      type: "textarea",
+      value: '{"max-length": 100000}',
+      hint: 'JSON. You can also use "message-ttl", "dead-letter-exchange", "max-length-bytes", "overflow" and "expires"',
+    },
   ];
   const remove = (policy) => async () => {
     await request("DELETE", `/policies${encodePath(policy.vhost, policy.name)}`);
@@ -69,8 +128,13 @@ export function Policies() {
     { name: "Applies to", isWideOnly: true, render: (policy) => policy["apply-to"] },
     { name: "Settings", isWideOnly: true, render: (policy) => policy.definition },
     { name: "Priority", isNumber: true, render: (policy) => formatNumber(policy.priority) },
-    { name: "Actions", render: (policy) => html`<${DialogButton} label="Delete" ariaLabel=${`Delete ${policy.name}`} title=${withNames`Delete policy ${policy.name}?`} submitLabel="Delete the policy" isDangerous action=${remove(policy)}
-        text="The queues and exchanges that it applies to return to their own settings immediately." />` },
+    {
+      name: "Actions",
+      render: (
+        policy,
+      ) => html`<${DialogButton} label="Delete" ariaLabel=${`Delete ${policy.name}`} title=${withNames`Delete policy ${policy.name}?`} submitLabel="Delete the policy" isDangerous action=${remove(policy)}
+        text="The queues and exchanges that it applies to return to their own settings immediately." />`,
+    },
   ];
   return html`<h1>Policies</h1>
     <p>A policy changes the settings of all queues and exchanges whose names match its pattern, including new ones.</p>
@@ -79,6 +143,5 @@ export function Policies() {
     <${Loaded} response=${policies}>${(rows) =>
       rows.length
         ? html`<${Table} label="Policies" columns=${visibleColumns(columns, vhosts)} rows=${rows} keyOf=${(policy) => encodePath(policy.vhost, policy.name)} />`
-        : html`<${Empty}><p>There are no policies yet. Set one to limit queues, or to collect dead letters.</p></${Empty}>`
-    }</${Loaded}>`;
+        : html`<${Empty}><p>There are no policies yet. Set one to limit queues, or to collect dead letters.</p></${Empty}>`}</${Loaded}>`;
 }

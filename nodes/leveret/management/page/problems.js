@@ -13,12 +13,36 @@ const LEVELS = Object.keys(BADGE_BY_LEVEL);
 
 /** Return the text and the URL of the link to the page that deals with a problem. */
 function linkOf({ kind, vhost, subject }) {
-  if (kind.startsWith("failed_calls")) return ["Show the failed calls", pageUrl(["tasks"], { vhost })];
-  if (kind.endsWith("_runs") || kind === "hanging_step") return ["Show the runs", pageUrl(["workflows"], { vhost, workflow: subject, state: { failed_runs: "failure", expiring_runs: "failure", paused_runs: "paused" }[kind] ?? "running" })];
-  if (["backlog", "dead_letters", "dropped", "endless_retries", "stalled_reader", "unknown_task", "stuck_chord"].includes(kind) || kind.startsWith("queue_")) return ["Show the queue", pageUrl(["queues", vhost, subject])];
+  if (kind.startsWith("failed_calls"))
+    return ["Show the failed calls", pageUrl(["tasks"], { vhost })];
+  if (kind.endsWith("_runs") || kind === "hanging_step")
+    return [
+      "Show the runs",
+      pageUrl(["workflows"], {
+        vhost,
+        workflow: subject,
+        state:
+          { failed_runs: "failure", expiring_runs: "failure", paused_runs: "paused" }[kind] ??
+          "running",
+      }),
+    ];
+  if (
+    [
+      "backlog",
+      "dead_letters",
+      "dropped",
+      "endless_retries",
+      "stalled_reader",
+      "unknown_task",
+      "stuck_chord",
+    ].includes(kind) ||
+    kind.startsWith("queue_")
+  )
+    return ["Show the queue", pageUrl(["queues", vhost, subject])];
   if (kind === "silent_worker") return ["Show the workers", pageUrl(["tasks"], { vhost })];
   if (kind === "hanging_task") return ["Show the tasks", pageUrl(["tasks"], { vhost })];
-  if (kind.startsWith("policy_") && !subject.startsWith("operator ")) return ["Show the policies", pageUrl(["policies"])];
+  if (kind.startsWith("policy_") && !subject.startsWith("operator "))
+    return ["Show the policies", pageUrl(["policies"])];
   if (kind === "unroutable") return ["Show the exchange", pageUrl(["exchanges", vhost, subject])];
   if (kind === "connection_limit") return ["Show the connections", pageUrl(["connections"])];
   if (kind === "link" || kind === "processor") return [`Show the ${kind}s`, pageUrl([`${kind}s`])];
@@ -39,15 +63,21 @@ function Problem({ problem, level = problem.level, children }) {
 function Group({ problems }) {
   const [first, ...others] = problems;
   return html`<${Problem} problem=${first} level=${LEVELS.find((level) => problems.some((one) => one.level === level))}>
-    ${others.length > 0 && html`<details>
-      <summary>${others.length} related: ${escapeHidden(others.map((one) => one.kind === first.kind ? one.subject : `${one.subject} (${one.kind.replaceAll("_", " ")})`).join(", "))}</summary>
+    ${
+      others.length > 0 &&
+      html`<details>
+      <summary>${others.length} related: ${escapeHidden(others.map((one) => (one.kind === first.kind ? one.subject : `${one.subject} (${one.kind.replaceAll("_", " ")})`)).join(", "))}</summary>
       <ul>${others.map((one) => html`<${Problem} key=${`${one.kind} ${one.vhost} ${one.subject}`} problem=${one} />`)}</ul>
-    </details>`}
+    </details>`
+    }
   </${Problem}>`;
 }
 
 function ProblemList({ problems }) {
-  const counts = LEVELS.map((level) => [problems.filter((one) => one.level === level).length, level]).filter(([count]) => count);
+  const counts = LEVELS.map((level) => [
+    problems.filter((one) => one.level === level).length,
+    level,
+  ]).filter(([count]) => count);
   const groups = [...new Set(problems.map((one) => one.group))];
   return html`${problems.length > 1 && html`<div class="quiet">${counts.map((pair) => pair.join(" ")).join(", ")}</div>`}
     <ul class="attention" tabindex="0" aria-label="Problems">${groups.map((group) => html`<${Group} key=${group} problems=${problems.filter((one) => one.group === group)} />`)}</ul>`;
@@ -60,7 +90,13 @@ function useProblems(intervalMs) {
     let isShown = true;
     const load = async () => {
       if (!isShown) return;
-      if (!document.hidden && getSelection().isCollapsed) setResponse(await get("/problems").then((data) => ({ data }), (error) => ({ error })));
+      if (!document.hidden && getSelection().isCollapsed)
+        setResponse(
+          await get("/problems").then(
+            (data) => ({ data }),
+            (error) => ({ error }),
+          ),
+        );
       setTimeout(load, intervalMs);
     };
     load();
@@ -72,15 +108,19 @@ function useProblems(intervalMs) {
 /** Explains why the other pages stay empty or outdated. */
 export function MajorityBanner() {
   const problem = useProblems(BANNER_INTERVAL_MS).data?.find(({ kind }) => kind === "no_majority");
-  return problem && html`<div class="failure" role="alert"><strong>${escapeHidden(problem.text)}</strong>
-    <p>This page may be empty or outdated. <a href=${pageUrl(["overview"])}>See what to do</a></p></div>`;
+  return (
+    problem &&
+    html`<div class="failure" role="alert"><strong>${escapeHidden(problem.text)}</strong>
+    <p>This page may be empty or outdated. <a href=${pageUrl(["overview"])}>See what to do</a></p></div>`
+  );
 }
 
 export function Problems() {
   const response = useProblems(POLL_INTERVAL_MS);
   return html`<section><h2>Needs attention</h2>
-    <${Loaded} response=${response}>${(problems) => problems.length
-      ? html`<${ProblemList} problems=${problems} />`
-      : html`<p class="quiet">Nothing needs your attention.</p>`}</${Loaded}>
+    <${Loaded} response=${response}>${(problems) =>
+      problems.length
+        ? html`<${ProblemList} problems=${problems} />`
+        : html`<p class="quiet">Nothing needs your attention.</p>`}</${Loaded}>
   </section>`;
 }

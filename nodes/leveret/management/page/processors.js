@@ -20,12 +20,30 @@ export function Processors() {
   const [processors] = useLive("/processors");
   const vhosts = useVhosts();
   const setProcessor = async ({ name, vhost = vhosts[0] ?? "/", definition }) => {
-    await request("PUT", `/parameters/processor${encodePath(vhost, name)}`, { value: parseJsonObject(definition, "Definition") });
+    await request("PUT", `/parameters/processor${encodePath(vhost, name)}`, {
+      value: parseJsonObject(definition, "Definition"),
+    });
     return withNames`Processor ${name} was set.`;
   };
   const fields = (processor) => [
-    ...(processor ? [] : [{ name: "name", label: "Name", isRequired: true, hint: "An existing processor with this name is replaced" }, ...vhostField(vhosts)]),
-    { name: "definition", label: "Definition", type: "textarea", value: processor ? toJson(processor.definition, 2) : EXAMPLE, hint: "JSON. The type is transform, split, aggregate, web-call or web-hook" },
+    ...(processor
+      ? []
+      : [
+          {
+            name: "name",
+            label: "Name",
+            isRequired: true,
+            hint: "An existing processor with this name is replaced",
+          },
+          ...vhostField(vhosts),
+        ]),
+    {
+      name: "definition",
+      label: "Definition",
+      type: "textarea",
+      value: processor ? toJson(processor.definition, 2) : EXAMPLE,
+      hint: "JSON. The type is transform, split, aggregate, web-call or web-hook",
+    },
   ];
   const remove = (processor) => async () => {
     await request("DELETE", `/parameters/processor${encodePath(processor.vhost, processor.name)}`);
@@ -39,11 +57,19 @@ export function Processors() {
     { name: "State", render: (processor) => processor.state },
     { name: "Node", isWideOnly: true, render: (processor) => processor.node ?? "" },
     { name: "Processed", isNumber: true, render: (processor) => formatNumber(processor.processed) },
-    { name: "Failed", isNumber: true, render: (processor) => html`<span title=${processor.last_error}>${formatNumber(processor.failed)}</span>` },
-    { name: "Actions", render: (processor) => html`<div class="buttons">
+    {
+      name: "Failed",
+      isNumber: true,
+      render: (processor) =>
+        html`<span title=${processor.last_error}>${formatNumber(processor.failed)}</span>`,
+    },
+    {
+      name: "Actions",
+      render: (processor) => html`<div class="buttons">
         <${DialogButton} label="Change" ariaLabel=${`Change ${processor.name}`} fields=${fields(processor)} submitLabel="Set" action=${(values) => setProcessor({ ...values, name: processor.name, vhost: processor.vhost })} />
         <${DialogButton} label="Delete" ariaLabel=${`Delete ${processor.name}`} title=${withNames`Delete processor ${processor.name}?`} submitLabel="Delete the processor" isDangerous action=${remove(processor)}
-          text=${processor.definition["src-exchange"] ? withNames`Its queue ${processor.source} will be deleted, too, with all messages in it.` : "Messages that it has not processed yet stay in their queue."} /></div>` },
+          text=${processor.definition["src-exchange"] ? withNames`Its queue ${processor.source} will be deleted, too, with all messages in it.` : "Messages that it has not processed yet stay in their queue."} /></div>`,
+    },
   ];
   return html`<h1>Processors</h1>
     <p>A processor takes messages from a queue, changes them, and publishes the results. Its counts start again when it moves to another node.</p>
@@ -51,6 +77,5 @@ export function Processors() {
     <${Loaded} response=${processors}>${(rows) =>
       rows.length
         ? html`<${Table} label="Processors" columns=${visibleColumns(columns, vhosts)} rows=${rows} keyOf=${(processor) => encodePath(processor.vhost, processor.name)} />`
-        : html`<${Empty}><p>There are no processors yet. Set one to split, change or combine messages, or to call a web service.</p></${Empty}>`
-    }</${Loaded}>`;
+        : html`<${Empty}><p>There are no processors yet. Set one to split, change or combine messages, or to call a web service.</p></${Empty}>`}</${Loaded}>`;
 }

@@ -16,15 +16,29 @@ const SAMPLES = {
     content_type: "application/json",
   },
   "Plain text": { payload: "Hello from the management page", content_type: "text/plain" },
-  "With headers": { payload: "An order from the north", headers: '{"tenant": "north", "attempt": 1}' },
+  "With headers": {
+    payload: "An order from the north",
+    headers: '{"tenant": "north", "attempt": 1}',
+  },
   "With a delay of a minute": { payload: "Tea is ready", headers: '{"x-delay": 60000}' },
 };
 
 export const publishFields = [
   { name: "payload", label: "Body", type: "textarea", value: "Hello" },
   { name: "content_type", label: "Content type", hint: "Optional, for example application/json" },
-  { name: "headers", label: "Headers", type: "textarea", rows: 2, hint: 'Optional JSON, for example {"tenant": "north"}' },
-  { name: "is_persistent", label: "Persistent: the message survives a restart", type: "checkbox", value: true },
+  {
+    name: "headers",
+    label: "Headers",
+    type: "textarea",
+    rows: 2,
+    hint: 'Optional JSON, for example {"tenant": "north"}',
+  },
+  {
+    name: "is_persistent",
+    label: "Persistent: the message survives a restart",
+    type: "checkbox",
+    value: true,
+  },
 ];
 
 /** Parse user input as a JSON object. Empty input gives an empty object. */
@@ -42,7 +56,9 @@ export function parseJsonObject(text, name) {
 function loadRecent() {
   try {
     const { user, messages } = JSON.parse(localStorage.getItem(STORAGE_KEY));
-    return user === userName ? messages.filter((stored) => typeof stored?.payload === "string").slice(0, RECENT_MAX) : [];
+    return user === userName
+      ? messages.filter((stored) => typeof stored?.payload === "string").slice(0, RECENT_MAX)
+      : [];
   } catch {
     return [];
   }
@@ -53,7 +69,10 @@ function saveRecent(message) {
   if (text.length > STORED_LENGTH_MAX) return;
   const others = loadRecent().filter((stored) => JSON.stringify(stored) !== text);
   try {
-    localStorage.setItem(STORAGE_KEY, JSON.stringify({ user: userName, messages: [message, ...others].slice(0, RECENT_MAX) }));
+    localStorage.setItem(
+      STORAGE_KEY,
+      JSON.stringify({ user: userName, messages: [message, ...others].slice(0, RECENT_MAX) }),
+    );
   } catch {
     // Local storage is disabled or full. The message was published anyway.
   }
@@ -70,7 +89,9 @@ export function TemplateSelect() {
   useEffect(() => {
     const { form } = select.current;
     const saveDraft = () => {
-      draft.current = publishFields.map(({ name, type }) => form.elements[name][type === "checkbox" ? "checked" : "value"]);
+      draft.current = publishFields.map(
+        ({ name, type }) => form.elements[name][type === "checkbox" ? "checked" : "value"],
+      );
     };
     const onInput = ({ target }) => {
       if (target === select.current) return;
@@ -89,7 +110,9 @@ export function TemplateSelect() {
   const fillForm = ({ target: { form, value } }) => {
     const selected = value && JSON.parse(value);
     publishFields.forEach(({ name, type }, index) => {
-      const fieldValue = selected ? (selected[name] ?? (type === "checkbox" || "")) : draft.current[index];
+      const fieldValue = selected
+        ? (selected[name] ?? (type === "checkbox" || ""))
+        : draft.current[index];
       form.elements[name][type === "checkbox" ? "checked" : "value"] = fieldValue;
     });
   };
@@ -110,15 +133,25 @@ export function TemplateSelect() {
 
 export async function publish(vhost, exchange, key, message) {
   const { payload, content_type, headers, is_persistent } = message;
-  const properties = { headers: parseJsonObject(headers, "Headers"), delivery_mode: is_persistent ? 2 : 1 };
+  const properties = {
+    headers: parseJsonObject(headers, "Headers"),
+    delivery_mode: is_persistent ? 2 : 1,
+  };
   if (content_type) properties.content_type = content_type;
-  const { routed } = await request("POST", `/exchanges${encodePath(vhost, exchangePathName(exchange))}/publish`, {
-    routing_key: key,
-    payload,
-    payload_encoding: "string",
-    properties,
-  });
-  if (!routed) throw new Error(`The message was dropped, because no queue is bound to this exchange with a matching key for “${key}”.`);
+  const { routed } = await request(
+    "POST",
+    `/exchanges${encodePath(vhost, exchangePathName(exchange))}/publish`,
+    {
+      routing_key: key,
+      payload,
+      payload_encoding: "string",
+      properties,
+    },
+  );
+  if (!routed)
+    throw new Error(
+      `The message was dropped, because no queue is bound to this exchange with a matching key for “${key}”.`,
+    );
   saveRecent({ payload, content_type, headers, is_persistent: Boolean(is_persistent) });
   dispatchEvent(new Event("leveret-published"));
   return "The message was published.";

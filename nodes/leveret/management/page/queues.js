@@ -4,7 +4,18 @@ import { html, useEffect, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
 import { Sparkline } from "./charts.js";
 import { recordSample, useLive } from "./live.js";
-import { Badge, DialogButton, Empty, Filter, Link, Loaded, pageUrl, Pagination, Table, withNames } from "./components.js";
+import {
+  Badge,
+  DialogButton,
+  Empty,
+  Filter,
+  Link,
+  Loaded,
+  pageUrl,
+  Pagination,
+  Table,
+  withNames,
+} from "./components.js";
 import { formatDuration, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
 import { toText } from "./values.js";
 
@@ -15,11 +26,13 @@ function settingGetter(queue) {
 
 /** Return `[name, text]` for each policy key and argument, and mark those that are overridden. */
 export function listSettings(queue) {
-  const describe = (prefix) => ([name, value]) => {
-    const given = toText(value);
-    const obeyed = toText(queue.effective_arguments?.[prefix + name] ?? value);
-    return [name, given === obeyed ? given : `${given} (overridden by ${obeyed})`];
-  };
+  const describe =
+    (prefix) =>
+    ([name, value]) => {
+      const given = toText(value);
+      const obeyed = toText(queue.effective_arguments?.[prefix + name] ?? value);
+      return [name, given === obeyed ? given : `${given} (overridden by ${obeyed})`];
+    };
   return [
     ...Object.entries(queue.effective_policy_definition ?? {}).map(describe("x-")),
     ...Object.entries(queue.arguments ?? {}).map(describe("")),
@@ -38,25 +51,51 @@ export function DeadLetterTarget({ queue }) {
 /** Return `[name, explanation]` for each feature that a queue's arguments or policy enable. */
 export function listFeatures(queue) {
   const setting = settingGetter(queue);
-  const target = setting("dead-letter-exchange") === "" ? `queue “${toText(setting("dead-letter-routing-key") ?? queue.name)}”` : `exchange “${toText(setting("dead-letter-exchange"))}”`;
+  const target =
+    setting("dead-letter-exchange") === ""
+      ? `queue “${toText(setting("dead-letter-routing-key") ?? queue.name)}”`
+      : `exchange “${toText(setting("dead-letter-exchange"))}”`;
   return [
     [queue.system && "system", queue.system?.warning],
     [queue.type !== "classic" && queue.type, "The type of the queue"],
     [!queue.durable && "transient", "The queue and its messages are lost when its node stops"],
-    [queue.exclusive && "exclusive", "Only one connection can use the queue, which is deleted when this connection closes"],
+    [
+      queue.exclusive && "exclusive",
+      "Only one connection can use the queue, which is deleted when this connection closes",
+    ],
     [queue.auto_delete && "auto-delete", "The queue is deleted when its last consumer leaves"],
-    [setting("message-ttl") != null && "TTL", `Messages expire after ${toText(setting("message-ttl"))} ms`],
-    [setting("dead-letter-exchange") != null && "dead letters", `Messages that are rejected or expire go to ${target}`],
-    [setting("max-length") != null && "limit", `The queue holds at most ${pluralize(Number(toText(setting("max-length"))), "message")}`],
-    [setting("max-length-bytes") != null && "limit in bytes", `The queue holds at most ${toText(setting("max-length-bytes"))} bytes`],
-    [setting("max-age") != null && "max age", `Messages are deleted when they are older than ${toText(setting("max-age"))}`],
-    [setting("max-priority") != null && "priorities", `Messages can have a priority from 0 to ${toText(setting("max-priority"))}`],
+    [
+      setting("message-ttl") != null && "TTL",
+      `Messages expire after ${toText(setting("message-ttl"))} ms`,
+    ],
+    [
+      setting("dead-letter-exchange") != null && "dead letters",
+      `Messages that are rejected or expire go to ${target}`,
+    ],
+    [
+      setting("max-length") != null && "limit",
+      `The queue holds at most ${pluralize(Number(toText(setting("max-length"))), "message")}`,
+    ],
+    [
+      setting("max-length-bytes") != null && "limit in bytes",
+      `The queue holds at most ${toText(setting("max-length-bytes"))} bytes`,
+    ],
+    [
+      setting("max-age") != null && "max age",
+      `Messages are deleted when they are older than ${toText(setting("max-age"))}`,
+    ],
+    [
+      setting("max-priority") != null && "priorities",
+      `Messages can have a priority from 0 to ${toText(setting("max-priority"))}`,
+    ],
     [queue.policy && "policy", `The policy “${queue.policy}” applies`],
   ].filter(([name]) => name);
 }
 
 /** The warning in a dialog that removes a system queue or its messages. */
-export const systemWarning = (queue) => queue.system && html`<strong class="warning">This is a system queue. ${queue.system.warning}</strong><br />`;
+export const systemWarning = (queue) =>
+  queue.system &&
+  html`<strong class="warning">This is a system queue. ${queue.system.warning}</strong><br />`;
 
 export const FeatureBadges = ({ queue }) =>
   html`<span class="badges">${listFeatures(queue).map(([name, title]) => html`<${Badge} key=${name} title=${title}>${name}</${Badge}>`)}</span>`;
@@ -65,36 +104,100 @@ export const FeatureBadges = ({ queue }) =>
  * Return whether a queue has no messages. Delayed messages count only towards its size until they are due.
  * Return false while the leader is unreachable, since the counts are unknown then.
  */
-export const isEmpty = (queue) => queue.messages === 0 && !queue.message_bytes && !queue.balance?.present;
+export const isEmpty = (queue) =>
+  queue.messages === 0 && !queue.message_bytes && !queue.balance?.present;
 // The delivery rate is checked because a busy queue's size includes messages whose acks are being replicated.
-const isAllDelayed = (queue) => queue.messages === 0 && !isEmpty(queue) && !queue.message_stats?.deliver_get_details.rate;
+const isAllDelayed = (queue) =>
+  queue.messages === 0 && !isEmpty(queue) && !queue.message_stats?.deliver_get_details.rate;
 
 export const StateBadge = ({ state }) =>
-  state === "running" ? null : html` <${Badge} kind=${state === "paused" ? "warning" : "bad"}>${state}</${Badge}>`;
+  state === "running"
+    ? null
+    : html` <${Badge} kind=${state === "paused" ? "warning" : "bad"}>${state}</${Badge}>`;
 
 /** How long the oldest ready message has waited. */
-export const oldestAge = (queue) => queue.ready_since_ms && formatDuration(Date.now() - queue.ready_since_ms);
+export const oldestAge = (queue) =>
+  queue.ready_since_ms && formatDuration(Date.now() - queue.ready_since_ms);
 
 /** Lists hide this column if there is only one virtual host. */
-export const VHOST_COLUMN = { name: "Virtual host", sort: "vhost", isWideOnly: true, render: (row) => row.vhost };
+export const VHOST_COLUMN = {
+  name: "Virtual host",
+  sort: "vhost",
+  isWideOnly: true,
+  render: (row) => row.vhost,
+};
 
 const COLUMNS = [
-  { name: "Queue", sort: "name", render: (queue) => html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} /><${StateBadge} state=${queue.state} />${isAllDelayed(queue) && html` <${Badge} title="All messages in this queue are delayed">delayed</${Badge}>`}` },
+  {
+    name: "Queue",
+    sort: "name",
+    render: (queue) =>
+      html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} /><${StateBadge} state=${queue.state} />${isAllDelayed(queue) && html` <${Badge} title="All messages in this queue are delayed">delayed</${Badge}>`}`,
+  },
   VHOST_COLUMN,
-  { name: "Features", isWideOnly: true, render: (queue) => html`<${FeatureBadges} queue=${queue} />` },
-  { name: "Ready", sort: "messages_ready", isNumber: true, render: (queue) => formatNumber(queue.messages_ready) },
-  { name: "Unacked", sort: "messages_unacknowledged", isNumber: true, render: (queue) => formatNumber(queue.messages_unacknowledged) },
+  {
+    name: "Features",
+    isWideOnly: true,
+    render: (queue) => html`<${FeatureBadges} queue=${queue} />`,
+  },
+  {
+    name: "Ready",
+    sort: "messages_ready",
+    isNumber: true,
+    render: (queue) => formatNumber(queue.messages_ready),
+  },
+  {
+    name: "Unacked",
+    sort: "messages_unacknowledged",
+    isNumber: true,
+    render: (queue) => formatNumber(queue.messages_unacknowledged),
+  },
   { name: "Oldest", isNumber: true, isWideOnly: true, render: (queue) => oldestAge(queue) ?? "–" },
-  { name: "Size", sort: "message_bytes", isNumber: true, isWideOnly: true, render: (queue) => formatSize(queue.message_bytes) },
-  { name: "Trend", isWideOnly: true, render: (queue) => html`<${Sparkline} values=${recordSample(`queue ${encodePath(queue.vhost, queue.name)}`, [queue.messages ?? null])[1]} />` },
-  { name: "In", sort: "message_stats.publish_details.rate", isNumber: true, isWideOnly: true, render: (queue) => formatRate(queue.message_stats?.publish_details.rate) },
-  { name: "Out", sort: "message_stats.deliver_get_details.rate", isNumber: true, isWideOnly: true, render: (queue) => formatRate(queue.message_stats?.deliver_get_details.rate) },
-  { name: "Consumers", sort: "consumers", isNumber: true, isWideOnly: true, render: (queue) => formatNumber(queue.consumers) },
+  {
+    name: "Size",
+    sort: "message_bytes",
+    isNumber: true,
+    isWideOnly: true,
+    render: (queue) => formatSize(queue.message_bytes),
+  },
+  {
+    name: "Trend",
+    isWideOnly: true,
+    render: (queue) =>
+      html`<${Sparkline} values=${recordSample(`queue ${encodePath(queue.vhost, queue.name)}`, [queue.messages ?? null])[1]} />`,
+  },
+  {
+    name: "In",
+    sort: "message_stats.publish_details.rate",
+    isNumber: true,
+    isWideOnly: true,
+    render: (queue) => formatRate(queue.message_stats?.publish_details.rate),
+  },
+  {
+    name: "Out",
+    sort: "message_stats.deliver_get_details.rate",
+    isNumber: true,
+    isWideOnly: true,
+    render: (queue) => formatRate(queue.message_stats?.deliver_get_details.rate),
+  },
+  {
+    name: "Consumers",
+    sort: "consumers",
+    isNumber: true,
+    isWideOnly: true,
+    render: (queue) => formatNumber(queue.consumers),
+  },
 ];
 
 export function Queues({ query }) {
   const { name = "", vhost = "", sort = "", down = "", system = "", page = "1" } = query;
-  const params = new URLSearchParams({ page, name, sort, sort_reverse: down === "1", system: system === "1" });
+  const params = new URLSearchParams({
+    page,
+    name,
+    sort,
+    sort_reverse: down === "1",
+    system: system === "1",
+  });
   const [queues] = useLive(`/queues${vhost && encodePath(vhost)}?${params}`);
   const vhosts = useVhosts();
   const navigate = (changes) => {
@@ -113,21 +216,30 @@ export function Queues({ query }) {
         ? html`<${Table} label="Queues" columns=${visibleColumns(COLUMNS, vhosts)} rows=${data.items} keyOf=${(queue) => encodePath(queue.vhost, queue.name)}
               sort=${sort || "name"} isDescending=${down === "1"} onSort=${(field, isDescending) => navigate({ sort: field, down: isDescending ? "1" : "" })} />
             <${Pagination} result=${data} onPage=${(pageNumber) => navigate({ page: pageNumber })} />`
-        : html`<${Empty}>${name
-            ? html`<p>No queue has “${name}” in its name. <a href=${pageUrl(["queues"])}>Show all queues</a></p>`
-            : html`<p>There are no queues yet. Add one above, or let a program declare it.</p>`}</${Empty}>`
-    }</${Loaded}>`;
+        : html`<${Empty}>${
+            name
+              ? html`<p>No queue has “${name}” in its name. <a href=${pageUrl(["queues"])}>Show all queues</a></p>`
+              : html`<p>There are no queues yet. Add one above, or let a program declare it.</p>`
+          }</${Empty}>`}</${Loaded}>`;
 }
 
 /** Return the names of the virtual hosts that the user can see. */
 export function useVhosts() {
   const [names, setNames] = useState([]);
-  useEffect(() => void get("/vhosts?columns=name").then((vhosts) => setNames(vhosts.map((vhost) => vhost.name)), () => {}), []);
+  useEffect(
+    () =>
+      void get("/vhosts?columns=name").then(
+        (vhosts) => setNames(vhosts.map((vhost) => vhost.name)),
+        () => {},
+      ),
+    [],
+  );
   return names;
 }
 
 /** Drop `VHOST_COLUMN` if there is only one virtual host. */
-export const visibleColumns = (columns, vhosts) => columns.filter((column) => column !== VHOST_COLUMN || vhosts.length > 1);
+export const visibleColumns = (columns, vhosts) =>
+  columns.filter((column) => column !== VHOST_COLUMN || vhosts.length > 1);
 
 /** A drop-down that selects one virtual host, or all. */
 export const vhostFilter = (vhosts, vhost, onChange) => html`<label class="filter">Virtual host
@@ -139,7 +251,14 @@ export const vhostFilter = (vhosts, vhost, onChange) => html`<label class="filte
 /** Return a list with the form field for the virtual host, or an empty list if there is only one. */
 export const vhostField = (vhosts) =>
   vhosts.length > 1
-    ? [{ name: "vhost", label: "Virtual host", type: "select", options: vhosts.map((name) => [name, name]) }]
+    ? [
+        {
+          name: "vhost",
+          label: "Virtual host",
+          type: "select",
+          options: vhosts.map((name) => [name, name]),
+        },
+      ]
     : [];
 
 async function ensureQueue(vhost, name) {
@@ -159,15 +278,44 @@ const TYPES = [
 const AGE_UNITS = { D: "days", h: "hours", m: "minutes" };
 
 const QUEUE_FIELDS = [
-  { name: "durable", label: "Durable: the queue and its messages survive a restart", type: "checkbox", value: true },
-  { name: "x-message-ttl", label: "Delete messages after (ms)", type: "number", hint: "Leave empty to keep them until they are consumed" },
-  { name: "x-max-length", label: "Maximum number of messages", type: "number", hint: "Leave empty for no limit. When the queue is full, it drops the oldest" },
-  { name: "dead", label: "Dead-letter queue", hint: "Gets the messages that are rejected or expire, and is added if it does not exist. Leave empty to delete them" },
+  {
+    name: "durable",
+    label: "Durable: the queue and its messages survive a restart",
+    type: "checkbox",
+    value: true,
+  },
+  {
+    name: "x-message-ttl",
+    label: "Delete messages after (ms)",
+    type: "number",
+    hint: "Leave empty to keep them until they are consumed",
+  },
+  {
+    name: "x-max-length",
+    label: "Maximum number of messages",
+    type: "number",
+    hint: "Leave empty for no limit. When the queue is full, it drops the oldest",
+  },
+  {
+    name: "dead",
+    label: "Dead-letter queue",
+    hint: "Gets the messages that are rejected or expire, and is added if it does not exist. Leave empty to delete them",
+  },
 ];
 const STREAM_FIELDS = [
-  { name: "age", label: "Delete messages after", type: "number", hint: "Leave empty to keep them for as long as the size allows" },
+  {
+    name: "age",
+    label: "Delete messages after",
+    type: "number",
+    hint: "Leave empty to keep them for as long as the size allows",
+  },
   { name: "unit", label: "Unit", type: "select", value: "D", options: Object.entries(AGE_UNITS) },
-  { name: "x-max-length-bytes", label: "Maximum size (bytes)", type: "number", hint: "Leave empty for no limit. When the stream is full, it drops the oldest messages" },
+  {
+    name: "x-max-length-bytes",
+    label: "Maximum size (bytes)",
+    type: "number",
+    hint: "Leave empty for no limit. When the stream is full, it drops the oldest messages",
+  },
 ];
 
 function AddQueue({ vhosts }) {
@@ -177,7 +325,16 @@ function AddQueue({ vhosts }) {
     { name: "type", label: "Type", type: "select", options: TYPES, value: "" },
     ...(type === "stream" ? STREAM_FIELDS : QUEUE_FIELDS),
   ];
-  const run = async ({ name, vhost = vhosts[0] ?? "/", type, durable, dead: deadLetterQueue, age, unit, ...limits }) => {
+  const run = async ({
+    name,
+    vhost = vhosts[0] ?? "/",
+    type,
+    durable,
+    dead: deadLetterQueue,
+    age,
+    unit,
+    ...limits
+  }) => {
     const filledIn = Object.entries(limits).filter(([, value]) => value !== "");
     const options = Object.fromEntries(filledIn.map(([key, value]) => [key, Number(value)]));
     if (type) options["x-queue-type"] = type;
@@ -188,7 +345,10 @@ function AddQueue({ vhosts }) {
       options["x-dead-letter-exchange"] = "";
       options["x-dead-letter-routing-key"] = deadLetterQueue;
     }
-    await request("PUT", `/queues${encodePath(vhost, name)}`, { durable: type === "stream" || durable === "on", arguments: options });
+    await request("PUT", `/queues${encodePath(vhost, name)}`, {
+      durable: type === "stream" || durable === "on",
+      arguments: options,
+    });
     location.hash = pageUrl(["queues", vhost, name]);
     return withNames`Queue ${name} was added.`;
   };

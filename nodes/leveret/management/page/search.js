@@ -22,10 +22,19 @@ const CRITERIA = [
 async function* searchQueue({ vhost, name }, params) {
   let total = { messages: [], matched: 0, changed: 0, scanned: 0, after: 0, until: params.until };
   do {
-    const body = { ...params, after: total.after, until: total.until, count: SHOWN_MATCHES_MAX - total.messages.length };
+    const body = {
+      ...params,
+      after: total.after,
+      until: total.until,
+      count: SHOWN_MATCHES_MAX - total.messages.length,
+    };
     const result = await request("POST", `/queues${encodePath(vhost, name)}/search`, body);
     const sums = ["matched", "changed", "scanned"].map((key) => [key, total[key] + result[key]]);
-    total = { ...result, ...Object.fromEntries(sums), messages: [...total.messages, ...result.messages] };
+    total = {
+      ...result,
+      ...Object.fromEntries(sums),
+      messages: [...total.messages, ...result.messages],
+    };
     yield total;
   } while (!total.is_done);
 }
@@ -37,10 +46,16 @@ export function Search({ query }) {
   const run = async (values) => {
     const searchId = ++latestSearch.current;
     const { queue: queueName, ...criteria } = values;
-    if (!Object.values(criteria).some((value) => value.trim())) throw new Error("Please fill in at least one criterion.");
-    const allQueues = await get(`/queues?columns=name,vhost,type,exclusive,messages,system&system=${Boolean(queueName.trim())}`);
-    const queues = allQueues.filter((item) => (queueName.trim() ? item.name === queueName.trim() : item.messages !== 0 && !item.exclusive));
-    if (queueName.trim() && !queues.length) throw new Error(`There is no queue “${queueName.trim()}”.`);
+    if (!Object.values(criteria).some((value) => value.trim()))
+      throw new Error("Please fill in at least one criterion.");
+    const allQueues = await get(
+      `/queues?columns=name,vhost,type,exclusive,messages,system&system=${Boolean(queueName.trim())}`,
+    );
+    const queues = allQueues.filter((item) =>
+      queueName.trim() ? item.name === queueName.trim() : item.messages !== 0 && !item.exclusive,
+    );
+    if (queueName.trim() && !queues.length)
+      throw new Error(`There is no queue “${queueName.trim()}”.`);
     const results = [];
     const showResults = (isDone) => setState({ values, criteria, results: [...results], isDone });
     for (const queue of queues) {
@@ -53,7 +68,8 @@ export function Search({ query }) {
         }
       } catch (error) {
         if (error.status === 400) throw error;
-        if (queueName.trim() || error.status !== 401) results[index] = { queue, error, scanned: 0, matched: 0 };
+        if (queueName.trim() || error.status !== 401)
+          results[index] = { queue, error, scanned: 0, matched: 0 };
       }
     }
     showResults(true);
@@ -63,22 +79,38 @@ export function Search({ query }) {
     setState({ ...state, isStopped: true });
   };
   const sum = (key) => state.results.reduce((total, item) => total + item[key], 0);
-  const fields = [{ name: "queue", label: "Queue", value: query.queue, hint: "Leave it empty to search all queues and streams, except system queues" }, ...CRITERIA];
+  const fields = [
+    {
+      name: "queue",
+      label: "Queue",
+      value: query.queue,
+      hint: "Leave it empty to search all queues and streams, except system queues",
+    },
+    ...CRITERIA,
+  ];
   return html`<h1>Search in queues</h1>
     <section class="criteria"><${Form} fields=${fields} submitLabel="Search" action=${run} /></section>
-    ${state && html`<p role="status">${pluralize(sum("matched"), "message matches", "messages match")}, of ${formatNumber(sum("scanned"))} in ${pluralize(state.results.length, "queue")}${state.isDone ? "." : " so far."}
-      ${!state.isDone && !state.isStopped && html` <button type="button" onClick=${stop}>Stop</button>`}</p>`}
+    ${
+      state &&
+      html`<p role="status">${pluralize(sum("matched"), "message matches", "messages match")}, of ${formatNumber(sum("scanned"))} in ${pluralize(state.results.length, "queue")}${state.isDone ? "." : " so far."}
+      ${!state.isDone && !state.isStopped && html` <button type="button" onClick=${stop}>Stop</button>`}</p>`
+    }
     ${state?.results.filter((item) => item.matched || item.error).map((item) => html`<${Matches} key=${encodePath(item.queue.vhost, item.queue.name)} result=${item} criteria=${state.criteria} onDone=${() => run(state.values)} />`)}`;
 }
 
-function Matches({ result: { queue, messages = [], matched, until, is_done, error }, criteria, onDone }) {
+function Matches({
+  result: { queue, messages = [], matched, until, is_done, error },
+  criteria,
+  onDone,
+}) {
   const countText = pluralize(matched, "message");
   const makeAction = (toParams, pastTense) => async (values) => {
     let total;
     // `until` excludes messages that arrived after the search, because the user hasn't seen them.
     for await (total of searchQueue(queue, { ...criteria, ...toParams(values), until }));
     onDone();
-    if (total.is_full) return `${pluralize(total.changed, "message")} moved. Then the queue was full.`;
+    if (total.is_full)
+      return `${pluralize(total.changed, "message")} moved. Then the queue was full.`;
     const unacked = total.matched - total.changed;
     return `${pluralize(total.changed, "message")} ${pastTense}.${unacked ? ` ${formatNumber(unacked)} stayed, because consumers have them.` : ""}`;
   };
@@ -86,11 +118,15 @@ function Matches({ result: { queue, messages = [], matched, until, is_done, erro
     <${ErrorMessage} error=${error} />
     ${messages.map((message) => html`<${Message} key=${message.sequence} message=${message} />`)}
     ${matched > messages.length && html`<p class="quiet">And ${formatNumber(matched - messages.length)} more.</p>`}
-    ${is_done && queue.type !== "stream" && html`<div class="bar" role="group" aria-label="Matching messages">
+    ${
+      is_done &&
+      queue.type !== "stream" &&
+      html`<div class="bar" role="group" aria-label="Matching messages">
       <span>All ${countText}:</span>
       <${DialogButton} label="Move" title=${`Move ${countText}`} text=${systemWarning(queue)} fields=${[{ name: "destination", label: "To queue", isRequired: true }]} action=${makeAction((values) => values, "moved")} />
       <${DialogButton} label="Requeue" title=${`Requeue ${countText}`} action=${makeAction(() => ({ destination: queue.name }), "requeued")} text="They go to the end of this queue. Delayed messages are delivered now." />
       <${DialogButton} label="Delete" title=${`Delete ${countText}?`} submitLabel=${`Delete ${countText}`} isDangerous action=${makeAction(() => ({ delete: true }), "deleted")} text=${[systemWarning(queue), `${countText} will be deleted permanently.`]} />
-    </div>`}
+    </div>`
+    }
   </section>`;
 }

@@ -10,13 +10,33 @@ const ROWS_MAX = 200;
 const STATES = { up: "reading", single_active: "active", waiting: "waiting" };
 
 const optionalName = (name) => name && html`<${Name} value=${name} />`;
-const numberColumn = (name, field, isWideOnly = false) => ({ name, isNumber: true, isWideOnly, render: (row) => formatNumber(row[field]) });
+const numberColumn = (name, field, isWideOnly = false) => ({
+  name,
+  isNumber: true,
+  isWideOnly,
+  render: (row) => formatNumber(row[field]),
+});
 /** Leave the cell empty for an inactive consumer, which has no offset yet. */
-const ifActive = (column) => ({ ...column, render: (row) => (row.active ? column.render(row) : "") });
-const filterOf = ({ properties }) => Object.keys(properties).filter((key) => key.startsWith("filter.")).map((key) => properties[key]).join(", ");
+const ifActive = (column) => ({
+  ...column,
+  render: (row) => (row.active ? column.render(row) : ""),
+});
+const filterOf = ({ properties }) =>
+  Object.keys(properties)
+    .filter((key) => key.startsWith("filter."))
+    .map((key) => properties[key])
+    .join(", ");
 
-const STREAM_COLUMN = { name: "Stream", render: ({ queue }) => html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />` };
-const CONNECTION_COLUMN = { name: "Connection", render: ({ connection_details: { name } }) => html`<${Link} to=${["connections", name]} name=${clientLabel(name)} />` };
+const STREAM_COLUMN = {
+  name: "Stream",
+  render: ({ queue }) =>
+    html`<${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />`,
+};
+const CONNECTION_COLUMN = {
+  name: "Connection",
+  render: ({ connection_details: { name } }) =>
+    html`<${Link} to=${["connections", name]} name=${clientLabel(name)} />`,
+};
 
 const PUBLISHER_COLUMNS = [
   { name: "Name", render: (publisher) => optionalName(publisher.reference) },
@@ -35,9 +55,13 @@ const CONSUMER_COLUMNS = [
   numberColumn("Credits", "credits", true),
 ];
 
-const OFFSET_COLUMNS = [{ name: "Name", render: (row) => optionalName(row.reference) }, numberColumn("Offset", "offset")];
+const OFFSET_COLUMNS = [
+  { name: "Name", render: (row) => optionalName(row.reference) },
+  numberColumn("Offset", "offset"),
+];
 
-const keyOf = (row) => JSON.stringify([row.connection_pid, row.publisher_id, row.subscription_id, row.reference]);
+const keyOf = (row) =>
+  JSON.stringify([row.connection_pid, row.publisher_id, row.subscription_id, row.reference]);
 
 /** A section with a table. If it has no rows and no `emptyText`, it is left out. */
 function Section({ title, response, columns, emptyText }) {
@@ -46,8 +70,7 @@ function Section({ title, response, columns, emptyText }) {
     rows.length
       ? html`<${Table} label=${title} columns=${columns} rows=${rows.slice(0, ROWS_MAX)} keyOf=${keyOf} />
           ${rows.length > ROWS_MAX && html`<p class="quiet">These are the first ${ROWS_MAX} of ${formatNumber(rows.length)}.</p>`}`
-      : html`<p class="quiet">${emptyText}</p>`
-  }</${Loaded}></section>`;
+      : html`<p class="quiet">${emptyText}</p>`}</${Loaded}></section>`;
 }
 
 export function ClientsOfConnection({ connection }) {
@@ -59,8 +82,15 @@ export function ClientsOfConnection({ connection }) {
 
 export function ClientsOfStream({ stream }) {
   const apiPath = encodePath(stream.vhost, stream.name);
-  const [publishers, consumers, tracking] = useLive(`/stream/publishers${apiPath}`, `/stream/consumers${apiPath}`, `/stream${apiPath}/tracking?type=offset`);
-  const offsets = Object.entries(tracking.data?.offsets ?? {}).map(([reference, offset]) => ({ reference, offset }));
+  const [publishers, consumers, tracking] = useLive(
+    `/stream/publishers${apiPath}`,
+    `/stream/consumers${apiPath}`,
+    `/stream${apiPath}/tracking?type=offset`,
+  );
+  const offsets = Object.entries(tracking.data?.offsets ?? {}).map(([reference, offset]) => ({
+    reference,
+    offset,
+  }));
   return html`<${Section} title="Stream protocol publishers" response=${publishers} columns=${[CONNECTION_COLUMN, ...PUBLISHER_COLUMNS]} />
     <${Section} title="Stream protocol consumers" response=${consumers} columns=${[CONNECTION_COLUMN, ...CONSUMER_COLUMNS]} />
     <${Section} title="Stored offsets" response=${{ data: offsets }} columns=${OFFSET_COLUMNS} />`;

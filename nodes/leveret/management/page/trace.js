@@ -5,11 +5,29 @@ import { encodePath, get } from "./api.js";
 import { Badge, Empty, ErrorMessage, Form, Link, Name, pageUrl } from "./components.js";
 import { formatDateTime, formatDuration, formatTime } from "./format.js";
 
-const FAILURE_STEPS = new Set(["refused", "unroutable", "timed_out", "rejected", "dead_lettered", "dropped", "FAILURE"]);
-const WARNING_STEPS = new Set(["redelivered", "requeued", "returned", "purged", "deleted", "RETRY", "REVOKED", "CANCELLED"]);
+const FAILURE_STEPS = new Set([
+  "refused",
+  "unroutable",
+  "timed_out",
+  "rejected",
+  "dead_lettered",
+  "dropped",
+  "FAILURE",
+]);
+const WARNING_STEPS = new Set([
+  "redelivered",
+  "requeued",
+  "returned",
+  "purged",
+  "deleted",
+  "RETRY",
+  "REVOKED",
+  "CANCELLED",
+]);
 
 /** A link to the timeline of a task or message. */
-export const TraceLink = ({ id, children }) => html`<a href=${pageUrl(["trace"], { id })}>${children ?? html`<${Name} value=${id} />`}</a>`;
+export const TraceLink = ({ id, children }) =>
+  html`<a href=${pageUrl(["trace"], { id })}>${children ?? html`<${Name} value=${id} />`}</a>`;
 
 export function Trace({ query: { id = "" } }) {
   const [timeline, setTimeline] = useState(null);
@@ -19,7 +37,11 @@ export function Trace({ query: { id = "" } }) {
     let isCurrent = true;
     setTimeline(null);
     setError(null);
-    if (id) get(`/trace${encodePath(id)}`).then((result) => isCurrent && setTimeline(result), (failure) => isCurrent && setError(failure));
+    if (id)
+      get(`/trace${encodePath(id)}`).then(
+        (result) => isCurrent && setTimeline(result),
+        (failure) => isCurrent && setError(failure),
+      );
     else document.querySelector("main input").focus();
     return () => (isCurrent = false);
   }, [id, searchCount]);
@@ -27,7 +49,12 @@ export function Trace({ query: { id = "" } }) {
     location.hash = pageUrl(["trace"], { id: values.id.trim() });
     setSearchCount(searchCount + 1);
   };
-  const field = { name: "id", label: "Task ID, run ID, message ID, correlation ID, or the value of a header", value: id, isRequired: true };
+  const field = {
+    name: "id",
+    label: "Task ID, run ID, message ID, correlation ID, or the value of a header",
+    value: id,
+    isRequired: true,
+  };
   return html`<h1>Find a task or message</h1>
     <section><${Form} key=${id} fields=${[field]} submitLabel="Find" action=${find} /></section>
     <${ErrorMessage} error=${error} />
@@ -37,7 +64,8 @@ export function Trace({ query: { id = "" } }) {
 }
 
 const RecordsBegin = ({ timeline: { since_ms, forgotten_ms } }) =>
-  since_ms > 0 && `The records begin on ${formatDateTime(since_ms)}.${forgotten_ms > 0 ? " Earlier events were lost in a restart, or dropped to make room." : ""}`;
+  since_ms > 0 &&
+  `The records begin on ${formatDateTime(since_ms)}.${forgotten_ms > 0 ? " Earlier events were lost in a restart, or dropped to make room." : ""}`;
 
 const NoTrace = ({ id, timeline }) => html`<${Empty}>
   <p>Nothing is recorded about <b><${Name} value=${id} /></b> in the queues that you may read.</p>
@@ -60,7 +88,13 @@ function Timeline({ timeline }) {
 
 function Step({ step, first, showId }) {
   const label = step.state || step.kind;
-  const kind = FAILURE_STEPS.has(label) ? "bad" : WARNING_STEPS.has(label) ? "warning" : label === "SUCCESS" ? "good" : "";
+  const kind = FAILURE_STEPS.has(label)
+    ? "bad"
+    : WARNING_STEPS.has(label)
+      ? "warning"
+      : label === "SUCCESS"
+        ? "good"
+        : "";
   const elapsedMs = step.at_ms - first.at_ms;
   return html`<li class=${step.is_child && "child"}>
     <time title=${formatDateTime(step.at_ms)}>${formatTime(step.at_ms)} <span class="quiet">+${elapsedMs < 10_000 ? `${elapsedMs} ms` : formatDuration(elapsedMs)}</span></time>

@@ -3,7 +3,18 @@
 import { html, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
 import { useLive } from "./live.js";
-import { Badge, DialogButton, Empty, Form, Link, Loaded, Name, pageUrl, Table, withNames } from "./components.js";
+import {
+  Badge,
+  DialogButton,
+  Empty,
+  Form,
+  Link,
+  Loaded,
+  Name,
+  pageUrl,
+  Table,
+  withNames,
+} from "./components.js";
 import { useVhosts, vhostField } from "./queues.js";
 import { pluralize } from "./format.js";
 import { formatLimits, LimitsDialog } from "./vhosts.js";
@@ -16,15 +27,23 @@ const TAGS = [
   ["administrator", "administrator: can do everything"],
 ];
 const MATCH_ALL = ".*";
-const PATTERN_HINT = "A regular expression for names: .* allows all, ^orders those that begin with “orders”, and an empty one none";
+const PATTERN_HINT =
+  "A regular expression for names: .* allows all, ^orders those that begin with “orders”, and an empty one none";
 
 export function Users() {
   const [users, permissions] = useLive("/users?columns=name,tags", "/permissions");
-  const vhostsOf = (name) => (permissions.data ?? []).filter((row) => row.user === name).map((row) => row.vhost);
+  const vhostsOf = (name) =>
+    (permissions.data ?? []).filter((row) => row.user === name).map((row) => row.vhost);
   const columns = [
     { name: "User", render: (row) => html`<${Link} to=${["users", row.name]} name=${row.name} />` },
-    { name: "Tags", render: (row) => row.tags.map((tag) => html`<${Badge} key=${tag}>${tag}</${Badge}>`) },
-    { name: "Can use these virtual hosts", render: (row) => vhostsOf(row.name).join(", ") || html`<span class="quiet">none yet</span>` },
+    {
+      name: "Tags",
+      render: (row) => row.tags.map((tag) => html`<${Badge} key=${tag}>${tag}</${Badge}>`),
+    },
+    {
+      name: "Can use these virtual hosts",
+      render: (row) => vhostsOf(row.name).join(", ") || html`<span class="quiet">none yet</span>`,
+    },
   ];
   const add = async ({ name, password, tags }) => {
     await request("PUT", `/users${encodePath(name)}`, { password, tags });
@@ -43,7 +62,11 @@ export function Users() {
 
 export function User({ names: [, name], user: currentUser }) {
   const limitsPath = `/user-limits${encodePath(name)}`;
-  const [user, permissions, userLimits] = useLive(`/users${encodePath(name)}`, `/users${encodePath(name)}/permissions`, limitsPath);
+  const [user, permissions, userLimits] = useLive(
+    `/users${encodePath(name)}`,
+    `/users${encodePath(name)}/permissions`,
+    limitsPath,
+  );
   const limits = userLimits.data?.[0]?.value ?? {};
   if (user.error?.status === 404) {
     return html`<h1><${Name} value=${name} /></h1><${Empty}><p>This user does not exist, or was deleted. <${Link} to=${["users"]}>See all users</${Link}></p></${Empty}>`;
@@ -67,7 +90,11 @@ function UserActions({ user, isCurrentUser, permissionCount }) {
   const apiPath = `/users${encodePath(user.name)}`;
   const change = async ({ password, tags }) => {
     const { password_hash, hashing_algorithm } = await get(apiPath);
-    await request("PUT", apiPath, password ? { password, tags } : { password_hash, hashing_algorithm, tags });
+    await request(
+      "PUT",
+      apiPath,
+      password ? { password, tags } : { password_hash, hashing_algorithm, tags },
+    );
     return withNames`${user.name} was changed.`;
   };
   const remove = async () => {
@@ -76,21 +103,32 @@ function UserActions({ user, isCurrentUser, permissionCount }) {
     return withNames`User ${user.name} was deleted.`;
   };
   const currentTags = user.tags.join(",");
-  const tags = TAGS.some(([tag]) => tag === currentTags) ? TAGS : [[currentTags, `unchanged: ${currentTags}`], ...TAGS];
+  const tags = TAGS.some(([tag]) => tag === currentTags)
+    ? TAGS
+    : [[currentTags, `unchanged: ${currentTags}`], ...TAGS];
   const fields = [
-    { name: "password", label: "New password", type: "password", hint: "Leave empty to keep the password" },
+    {
+      name: "password",
+      label: "New password",
+      type: "password",
+      hint: "Leave empty to keep the password",
+    },
     { name: "tags", label: "Management tag", type: "select", options: tags, value: currentTags },
   ];
   return html`<div class="bar">
     <${DialogButton} label="Change" title=${withNames`Change ${user.name}`} fields=${fields} submitLabel="Change" action=${change}
       text=${isCurrentUser ? "This is you. After a change of the password, you have to log in again." : "After a change of the password, the user has to log in again."} />
-    ${!isCurrentUser && html`<${DialogButton} label="Delete" title=${withNames`Delete user ${user.name}?`} submitLabel="Delete the user" isDangerous action=${remove}
-      text=${`The user will be deleted permanently, with ${pluralize(permissionCount, "permission")}. Programs that use this name cannot log in any more.`} />`}
+    ${
+      !isCurrentUser &&
+      html`<${DialogButton} label="Delete" title=${withNames`Delete user ${user.name}?`} submitLabel="Delete the user" isDangerous action=${remove}
+      text=${`The user will be deleted permanently, with ${pluralize(permissionCount, "permission")}. Programs that use this name cannot log in any more.`} />`
+    }
   </div>`;
 }
 
 function Permissions({ rows }) {
-  if (!rows.length) return html`<p class="quiet">This user cannot use any virtual host yet. Allow one below.</p>`;
+  if (!rows.length)
+    return html`<p class="quiet">This user cannot use any virtual host yet. Allow one below.</p>`;
   const clear = (permission) => async () => {
     await request("DELETE", `/permissions${encodePath(permission.vhost, permission.user)}`);
     return withNames`${permission.user} cannot use ${permission.vhost} any more.`;
@@ -101,8 +139,13 @@ function Permissions({ rows }) {
     { name: "Add and delete", render: (permission) => pattern(permission.configure) },
     { name: "Publish", render: (permission) => pattern(permission.write) },
     { name: "Consume", render: (permission) => pattern(permission.read) },
-    { name: "Actions", render: (permission) => html`<${DialogButton} label="Remove" ariaLabel=${`Remove the permission for ${permission.vhost}`} title="Remove this permission?" submitLabel="Remove it" isDangerous action=${clear(permission)}
-        text=${withNames`${permission.user} will not be able to use the virtual host ${permission.vhost}.`} />` },
+    {
+      name: "Actions",
+      render: (
+        permission,
+      ) => html`<${DialogButton} label="Remove" ariaLabel=${`Remove the permission for ${permission.vhost}`} title="Remove this permission?" submitLabel="Remove it" isDangerous action=${clear(permission)}
+        text=${withNames`${permission.user} will not be able to use the virtual host ${permission.vhost}.`} />`,
+    },
   ];
   return html`<${Table} label="Permissions" columns=${columns} rows=${rows} keyOf=${(permission) => permission.vhost} />`;
 }
@@ -123,14 +166,27 @@ function PermissionTester({ name }) {
   const run = async ({ vhost = vhosts[0] ?? "/", way: operation, resource, routing_key }) => {
     setResult(null);
     const [right, kind] = operation.split(" ");
-    const params = new URLSearchParams({ right, kind, name: resource, ...(routing_key && { routing_key }) });
+    const params = new URLSearchParams({
+      right,
+      kind,
+      name: resource,
+      ...(routing_key && { routing_key }),
+    });
     setResult(await get(`/users${encodePath(name)}/access${encodePath(vhost)}?${params}`));
   };
   const fields = [
     ...vhostField(vhosts),
     { name: "way", label: "Action", type: "select", options: OPERATIONS, value: OPERATIONS[0][0] },
-    { name: "resource", label: "Name", hint: "The name of the queue or exchange. Leave empty for the default exchange" },
-    { name: "routing_key", label: "Routing key", hint: "Optional, and only used for topic exchanges" },
+    {
+      name: "resource",
+      label: "Name",
+      hint: "The name of the queue or exchange. Leave empty for the default exchange",
+    },
+    {
+      name: "routing_key",
+      label: "Routing key",
+      hint: "Optional, and only used for topic exchanges",
+    },
   ];
   return html`<section><h2>Test the permissions</h2>
     <${Form} fields=${fields} submitLabel="Test" action=${run}><p class="quiet">Choose an action to see whether <${Name} value=${name} /> may do it. This changes nothing.</p></${Form}>
@@ -145,7 +201,12 @@ function SetPermission({ name }) {
     return withNames`${name} can use ${vhost} now.`;
   };
   const fields = [
-    { name: "vhost", label: "Virtual host", type: "select", options: vhosts.map((vhost) => [vhost, vhost]) },
+    {
+      name: "vhost",
+      label: "Virtual host",
+      type: "select",
+      options: vhosts.map((vhost) => [vhost, vhost]),
+    },
     { name: "configure", label: "Can add and delete", value: MATCH_ALL, hint: PATTERN_HINT },
     { name: "write", label: "Can publish to", value: MATCH_ALL },
     { name: "read", label: "Can consume from", value: MATCH_ALL },

@@ -5,7 +5,10 @@ const HIDDEN_CHARACTERS =
   /(?![\n\t]|(?<=[\p{ExtPict}\p{EMod}]\ufe0f?)[\ufe0f\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\p{DI}]/gu;
 
 const toEscapes = (characters) =>
-  characters.split("").map((unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`).join("");
+  characters
+    .split("")
+    .map((unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`)
+    .join("");
 
 /** Replace hidden characters with escapes such as `\u202e`. */
 export const escapeHidden = (text) => text.replace(HIDDEN_CHARACTERS, toEscapes);
@@ -24,14 +27,23 @@ export function splitHidden(text) {
 }
 
 /** Convert any value to text. Values other than strings become JSON. */
-export const toText = (value) => (value == null ? "" : typeof value === "string" ? value : toJson(value));
+export const toText = (value) =>
+  value == null ? "" : typeof value === "string" ? value : toJson(value);
 
 /** Parse JSON. Integers that JavaScript would round become BigInts. */
 export const parseJson = (json) =>
   JSON.parse(json, (_, value, { source } = {}) =>
-    typeof value === "number" && !Number.isSafeInteger(value) && /^-?\d+$/.test(source) ? BigInt(source) : value,
+    typeof value === "number" && !Number.isSafeInteger(value) && /^-?\d+$/.test(source)
+      ? BigInt(source)
+      : value,
   );
 
 /** Serialize a value as JSON, including BigInts, and escape hidden characters. */
 export const toJson = (value, indent) =>
-  escapeHidden(JSON.stringify(value, (_, item) => (typeof item === "bigint" ? JSON.rawJSON(String(item)) : item), indent));
+  escapeHidden(
+    JSON.stringify(
+      value,
+      (_, item) => (typeof item === "bigint" ? JSON.rawJSON(String(item)) : item),
+      indent,
+    ),
+  );

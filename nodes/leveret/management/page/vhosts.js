@@ -6,24 +6,37 @@ import { useLive } from "./live.js";
 import { DialogButton, Loaded, Table, withNames } from "./components.js";
 import { formatNumber, pluralize } from "./format.js";
 
-const LIMIT_LABELS = { "max-connections": "Connections", "max-queues": "Queues", "max-channels": "Channels" };
+const LIMIT_LABELS = {
+  "max-connections": "Connections",
+  "max-queues": "Queues",
+  "max-channels": "Channels",
+};
 
 /** A dialog that edits the limits `names` of a virtual host or a user, at `apiPath`. */
 export function LimitsDialog({ owner, apiPath, names, limits }) {
   const run = async (values) => {
     for (const name of names) {
       const input = values[name].trim();
-      if (input !== "") await request("PUT", `${apiPath}${encodePath(name)}`, { value: Number(input) });
+      if (input !== "")
+        await request("PUT", `${apiPath}${encodePath(name)}`, { value: Number(input) });
       else if (name in limits) await request("DELETE", `${apiPath}${encodePath(name)}`);
     }
     return withNames`The limits of ${owner} were changed.`;
   };
-  const fields = names.map((name) => ({ name, label: `Maximum number of ${LIMIT_LABELS[name].toLowerCase()}`, type: "number", value: limits[name], hint: "Leave empty for no limit" }));
+  const fields = names.map((name) => ({
+    name,
+    label: `Maximum number of ${LIMIT_LABELS[name].toLowerCase()}`,
+    type: "number",
+    value: limits[name],
+    hint: "Leave empty for no limit",
+  }));
   return html`<${DialogButton} label="Limits" ariaLabel=${`Limits of ${owner}`} title=${withNames`Limits of ${owner}`} submitLabel="Set the limits" fields=${fields} action=${run} text="A new limit does not close or delete anything. It applies to new connections, channels and queues." />`;
 }
 
 export const formatLimits = (limits) =>
-  Object.entries(limits).map(([name, limit]) => `${formatNumber(limit)} ${(LIMIT_LABELS[name] ?? name).toLowerCase()}`).join(", ");
+  Object.entries(limits)
+    .map(([name, limit]) => `${formatNumber(limit)} ${(LIMIT_LABELS[name] ?? name).toLowerCase()}`)
+    .join(", ");
 
 function DeleteVhost({ vhost }) {
   const run = async () => {
@@ -50,9 +63,12 @@ export function VirtualHosts() {
     { name: "Description", isWideOnly: true, render: (vhost) => vhost.description },
     { name: "Messages", isNumber: true, render: (vhost) => formatNumber(vhost.messages) },
     { name: "Limits", isWideOnly: true, render: (vhost) => formatLimits(limitsOf(vhost.name)) },
-    { name: "Actions", render: (vhost) => html`<div class="buttons">
+    {
+      name: "Actions",
+      render: (vhost) => html`<div class="buttons">
         <${LimitsDialog} owner=${vhost.name} apiPath=${`/vhost-limits${encodePath(vhost.name)}`} names=${["max-connections", "max-queues"]} limits=${limitsOf(vhost.name)} />
-        <${DeleteVhost} vhost=${vhost} /></div>` },
+        <${DeleteVhost} vhost=${vhost} /></div>`,
+    },
   ];
   return html`<h1>Virtual hosts</h1>
     <p>Each virtual host has its own queues, exchanges and permissions, as if it were a separate broker.</p>

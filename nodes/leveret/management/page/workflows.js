@@ -4,28 +4,61 @@ import { html } from "./html.js";
 import { encodePath, request } from "./api.js";
 import { BulkButton } from "./bulk.js";
 import { useLive } from "./live.js";
-import { Badge, DetailList, DialogButton, Empty, Filter, Link, Loaded, Name, pageUrl, Table } from "./components.js";
+import {
+  Badge,
+  DetailList,
+  DialogButton,
+  Empty,
+  Filter,
+  Link,
+  Loaded,
+  Name,
+  pageUrl,
+  Table,
+} from "./components.js";
 import { useVhosts } from "./queues.js";
 import { formatDateTime, formatDuration, formatNumber, pluralize } from "./format.js";
 import { parseJson, toText } from "./values.js";
 
-const STATES = { RUNNING: ["running", ""], PAUSED: ["paused", "warning"], FAILURE: ["failed", "bad"], SUCCESS: ["succeeded", "good"], CANCELLED: ["cancelled", ""] };
-const STEP_BADGE_KINDS = { done: "good", failed: "bad", retrying: "warning", cancelled: "warning", "timed out": "warning", "set aside": "warning" };
+const STATES = {
+  RUNNING: ["running", ""],
+  PAUSED: ["paused", "warning"],
+  FAILURE: ["failed", "bad"],
+  SUCCESS: ["succeeded", "good"],
+  CANCELLED: ["cancelled", ""],
+};
+const STEP_BADGE_KINDS = {
+  done: "good",
+  failed: "bad",
+  retrying: "warning",
+  cancelled: "warning",
+  "timed out": "warning",
+  "set aside": "warning",
+};
 const RUNS_MAX = 100;
 const EVENTS_MAX = 200;
 
-const StateBadge = ({ state }) => html`<${Badge} kind=${STATES[state]?.[1]}>${STATES[state]?.[0] ?? toText(state)}</${Badge}>`;
+const StateBadge = ({ state }) =>
+  html`<${Badge} kind=${STATES[state]?.[1]}>${STATES[state]?.[0] ?? toText(state)}</${Badge}>`;
 
 const isOpen = (run) => run.state === "RUNNING" || run.state === "PAUSED";
-const formatSpan = (ms) => (ms < 1000 ? `${Math.max(ms, 0)} ms` : ms < 10_000 ? `${(ms / 1000).toFixed(1)} s` : formatDuration(ms));
+const formatSpan = (ms) =>
+  ms < 1000
+    ? `${Math.max(ms, 0)} ms`
+    : ms < 10_000
+      ? `${(ms / 1000).toFixed(1)} s`
+      : formatDuration(ms);
 const runEndMs = (run) => (run.started_ms ?? 0) + Math.round(run.duration_s * 1000);
-const runDuration = (run) => (run.duration_s == null ? "" : formatSpan(Math.round(run.duration_s * 1000)));
+const runDuration = (run) =>
+  run.duration_s == null ? "" : formatSpan(Math.round(run.duration_s * 1000));
 
 /** Describe what a run waits for, such as "signal approved" or "290 tasks: render". */
 function describeWait({ kind, name, count, due_ms: dueMs }) {
   const remaining = dueMs && formatDuration(dueMs - Date.now());
-  if (kind === "timer") return `a timer${name === "sleep" ? "" : `, to retry ${name}`}${remaining ? `, ${remaining} left` : ""}`;
-  if (kind === "signal") return `${name ? `signal ${name}` : "a signal that meets its condition"}${remaining ? `, ${remaining} left` : ""}`;
+  if (kind === "timer")
+    return `a timer${name === "sleep" ? "" : `, to retry ${name}`}${remaining ? `, ${remaining} left` : ""}`;
+  if (kind === "signal")
+    return `${name ? `signal ${name}` : "a signal that meets its condition"}${remaining ? `, ${remaining} left` : ""}`;
   if (kind === "turn") return "an earlier run with its key";
   if (kind === "worker") return "a worker";
   const noun = kind === "child" ? "child run" : kind;
@@ -39,41 +72,85 @@ function RunBadge({ run }) {
   return html`<${Badge} kind=${kind === "signal" ? "waiting" : kind ? "" : "good"}>${kind ? `waits for ${kind === "turn" ? "its" : "a"} ${kind}` : "working"}</${Badge}>`;
 }
 
-function describeGroup({ total, states: { done = 0, failed = 0, "timed out": timedOut = 0, retrying, cancelled } }) {
-  const others = Object.entries({ failed: failed + timedOut, retrying, cancelled }).filter(([, count]) => count);
-  return [`${formatNumber(done)} of ${formatNumber(total)} done`, ...others.map(([state, count]) => `${formatNumber(count)} ${state}`)].join(", ");
+function describeGroup({
+  total,
+  states: { done = 0, failed = 0, "timed out": timedOut = 0, retrying, cancelled },
+}) {
+  const others = Object.entries({ failed: failed + timedOut, retrying, cancelled }).filter(
+    ([, count]) => count,
+  );
+  return [
+    `${formatNumber(done)} of ${formatNumber(total)} done`,
+    ...others.map(([state, count]) => `${formatNumber(count)} ${state}`),
+  ].join(", ");
 }
 
 const runReason = (run) => run.reason || run.waits?.map(describeWait).join("; ");
 
 const RUN_COLUMNS = [
-  { name: "Run", render: (run) => html`<${Link} to=${["workflows", run.vhost, run.workflow, run.run]} name=${run.run} />
-    <small class="narrow-only quiet">${toText([run.workflow, runReason(run)].filter(Boolean).join(": "))}</small>` },
+  {
+    name: "Run",
+    render: (
+      run,
+    ) => html`<${Link} to=${["workflows", run.vhost, run.workflow, run.run]} name=${run.run} />
+    <small class="narrow-only quiet">${toText([run.workflow, runReason(run)].filter(Boolean).join(": "))}</small>`,
+  },
   { name: "Workflow", isWideOnly: true, render: (run) => run.workflow },
   { name: "State", render: (run) => html`<${RunBadge} run=${run} />` },
-  { name: "Started", isWideOnly: true, render: (run) => run.started_ms && formatDateTime(run.started_ms) },
+  {
+    name: "Started",
+    isWideOnly: true,
+    render: (run) => run.started_ms && formatDateTime(run.started_ms),
+  },
   { name: "Duration", isNumber: true, isWideOnly: true, render: runDuration },
   { name: "Reason", isLong: true, isWideOnly: true, render: runReason },
 ];
 
-const NEW_KEYS_FIELD = { name: "new_keys", label: "New keys: give the failed steps new idempotency keys, which may repeat their effects", type: "checkbox" };
-const ACCEPT_FIELD = { name: "accept_changed_arguments", label: "Accept changed arguments: keep the results of steps that the code now calls with other arguments", type: "checkbox" };
+const NEW_KEYS_FIELD = {
+  name: "new_keys",
+  label: "New keys: give the failed steps new idempotency keys, which may repeat their effects",
+  type: "checkbox",
+};
+const ACCEPT_FIELD = {
+  name: "accept_changed_arguments",
+  label:
+    "Accept changed arguments: keep the results of steps that the code now calls with other arguments",
+  type: "checkbox",
+};
 const RETRY_FIELDS = [
-  { name: "error", label: "Only if the error contains", hint: "For example ConnectionError. Leave empty for any error" },
-  { name: "newer_than", label: "Only if it failed within the last", hint: "For example 30min or 2h. Leave empty for any time" },
-  { name: "after_clean_up", label: "Also after clean-up: include runs that did further steps after the failure, such as a refund", type: "checkbox" },
+  {
+    name: "error",
+    label: "Only if the error contains",
+    hint: "For example ConnectionError. Leave empty for any error",
+  },
+  {
+    name: "newer_than",
+    label: "Only if it failed within the last",
+    hint: "For example 30min or 2h. Leave empty for any time",
+  },
+  {
+    name: "after_clean_up",
+    label:
+      "Also after clean-up: include runs that did further steps after the failure, such as a refund",
+    type: "checkbox",
+  },
   NEW_KEYS_FIELD,
 ];
 
-export function Workflows({ query: { vhost = "", workflow = "", state = "", text = "", waits_for = "" } }) {
+export function Workflows({
+  query: { vhost = "", workflow = "", state = "", text = "", waits_for = "" },
+}) {
   const vhosts = useVhosts();
   const selectedVhost = vhost || vhosts[0];
   const query = { vhost, workflow, state, text, waits_for };
   return html`<h1>Workflows</h1>
-    ${vhosts.length > 1 && html`<div class="bar"><label class="filter">Virtual host
+    ${
+      vhosts.length > 1 &&
+      html`<div class="bar"><label class="filter">Virtual host
       <select onChange=${(event) => (location.hash = pageUrl(["workflows"], { vhost: event.target.value }))}>
         ${vhosts.map((name) => html`<option key=${name} value=${name} selected=${name === selectedVhost}>${name}</option>`)}
-      </select></label></div>`}
+      </select></label></div>`
+    }
     ${selectedVhost && html`<${Runs} key=${selectedVhost} vhost=${selectedVhost} query=${query} />`}`;
 }
 
@@ -81,20 +158,45 @@ function Runs({ vhost, query }) {
   const { workflow, state, text, waits_for: waitsFor } = query;
   const urlWith = (changes) => pageUrl(["workflows"], { ...query, ...changes });
   const navigate = (changes) => (location.hash = urlWith(changes));
-  const [workflows, runs] = useLive(`/workflows${encodePath(vhost)}`, `/workflow-runs${encodePath(vhost)}?${new URLSearchParams({ workflow, state, text, waits_for: waitsFor })}`);
-  const bulk = { apiPaths: [`/workflow-batches${encodePath(vhost)}`], filters: { workflow, state, text }, noun: "run" };
+  const [workflows, runs] = useLive(
+    `/workflows${encodePath(vhost)}`,
+    `/workflow-runs${encodePath(vhost)}?${new URLSearchParams({ workflow, state, text, waits_for: waitsFor })}`,
+  );
+  const bulk = {
+    apiPaths: [`/workflow-batches${encodePath(vhost)}`],
+    filters: { workflow, state, text },
+    noun: "run",
+  };
   const columns = [
-    { name: "Workflow", render: (row) => html`<a href=${urlWith({ workflow: row.workflow, state: "" })}><${Name} value=${row.workflow} /></a>` },
-    { name: "Workers", isNumber: true, render: (row) => (row.workers === 0 ? html`<${Badge} kind="bad">none</${Badge}>` : formatNumber(row.workers)) },
+    {
+      name: "Workflow",
+      render: (row) =>
+        html`<a href=${urlWith({ workflow: row.workflow, state: "" })}><${Name} value=${row.workflow} /></a>`,
+    },
+    {
+      name: "Workers",
+      isNumber: true,
+      render: (row) =>
+        row.workers === 0 ? html`<${Badge} kind="bad">none</${Badge}>` : formatNumber(row.workers),
+    },
     ...Object.entries(STATES).map(([key, [label]]) => {
       const field = key.toLowerCase();
-      const show = (row) => (row[field] ? html`<a href=${urlWith({ workflow: row.workflow, state: field, waits_for: "" })}>${formatNumber(row[field])}</a>` : "0");
-      return { name: label[0].toUpperCase() + label.slice(1), isNumber: true, isWideOnly: key === "SUCCESS" || key === "CANCELLED", render: show };
+      const show = (row) =>
+        row[field]
+          ? html`<a href=${urlWith({ workflow: row.workflow, state: field, waits_for: "" })}>${formatNumber(row[field])}</a>`
+          : "0";
+      return {
+        name: label[0].toUpperCase() + label.slice(1),
+        isNumber: true,
+        isWideOnly: key === "SUCCESS" || key === "CANCELLED",
+        render: show,
+      };
     }),
   ];
-  return html`<${Loaded} response=${workflows}>${(allWorkflows) => !allWorkflows.length
-    ? html`<${Empty}><p>There are no workflows yet. Mark an <code>async def</code> with <code>@app.workflow</code>, and start a worker.</p></${Empty}>`
-    : html`<${Table} label="Workflows" columns=${columns} rows=${allWorkflows} keyOf=${(row) => row.workflow} />
+  return html`<${Loaded} response=${workflows}>${(allWorkflows) =>
+    !allWorkflows.length
+      ? html`<${Empty}><p>There are no workflows yet. Mark an <code>async def</code> with <code>@app.workflow</code>, and start a worker.</p></${Empty}>`
+      : html`<${Table} label="Workflows" columns=${columns} rows=${allWorkflows} keyOf=${(row) => row.workflow} />
       <section><h2>Latest runs</h2>
         <div class="bar">
           <label class="filter">Workflow <select onChange=${(event) => navigate({ workflow: event.target.value })}>
@@ -110,16 +212,21 @@ function Runs({ vhost, query }) {
             ${["signal", "timer", "task", "child", "worker"].map((kind) => html`<option key=${kind} value=${kind} selected=${kind === waitsFor}>a ${kind}</option>`)}
           </select></label>
           <${Filter} label="Filter by ID" value=${text} onChange=${(input) => navigate({ text: input })} />
-          ${["", "failure"].includes(state) && !waitsFor && html`<${BulkButton} ...${bulk} filters=${{ workflow, text, state: "failure", failed_in_step: true }} filterFields=${RETRY_FIELDS}
-            label="Retry failed steps" action="retry" verb="retried" text="Each run that failed in a step does this step again, with the same idempotency key, and continues. Fix the cause first." />`}
+          ${
+            ["", "failure"].includes(state) &&
+            !waitsFor &&
+            html`<${BulkButton} ...${bulk} filters=${{ workflow, text, state: "failure", failed_in_step: true }} filterFields=${RETRY_FIELDS}
+            label="Retry failed steps" action="retry" verb="retried" text="Each run that failed in a step does this step again, with the same idempotency key, and continues. Fix the cause first." />`
+          }
           ${["failure", "paused"].includes(state) && html`<${BulkButton} ...${bulk} filterFields=${[ACCEPT_FIELD]} label="Resume all" action="resume" verb="resumed" text="The runs continue on the current code, without repeating a completed step. A step that has failed isn't repeated either." />`}
           ${state === "failure" && html`<${BulkButton} ...${bulk} label="Discard all" action="discard" verb="discarded" isDangerous text="The runs are deleted. A new start with the ID of such a run repeats all its steps." />`}
           ${["running", "paused"].includes(state) && !waitsFor && html`<${BulkButton} ...${bulk} label="Cancel all" action="cancel" verb="asked to cancel" isDangerous text="Each run gets the exception Cancelled, and can undo its steps." />`}
         </div>
-        <${Loaded} response=${runs}>${(rows) => rows.length
-          ? html`<${Table} label="Runs" columns=${RUN_COLUMNS} rows=${rows} keyOf=${(row) => row.queue} />
+        <${Loaded} response=${runs}>${(rows) =>
+          rows.length
+            ? html`<${Table} label="Runs" columns=${RUN_COLUMNS} rows=${rows} keyOf=${(row) => row.queue} />
             ${rows.length === RUNS_MAX && html`<p class="quiet">The list shows the latest ${RUNS_MAX} runs.</p>`}`
-          : html`<p class="quiet">No run matches the filter.</p>`}</${Loaded}>
+            : html`<p class="quiet">No run matches the filter.</p>`}</${Loaded}>
       </section>`}</${Loaded}>`;
 }
 
@@ -127,32 +234,57 @@ export function WorkflowRun({ names: [, vhost, workflow = "", id = ""], query })
   const apiPath = `/workflow-runs${encodePath(vhost, workflow, id)}`;
   const eventCount = Number(query.count) || EVENTS_MAX;
   const [response] = useLive(`${apiPath}?count=${eventCount}&grouped=${!query.all}`);
-  const urlWith = (changes) => pageUrl(["workflows", vhost, workflow, id], { ...query, ...changes });
+  const urlWith = (changes) =>
+    pageUrl(["workflows", vhost, workflow, id], { ...query, ...changes });
   return html`<h1>Run <${Name} value=${id} /></h1>
     <${Loaded} response=${response}>${(run) => {
       const isUnfinished = isOpen(run);
       const mayResume = run.state === "FAILURE" || run.state === "PAUSED";
       const mayRetry = mayResume || run.state === "CANCELLED";
       const fromMs = run.events[0]?.at_ms ?? 0;
-      const span = { fromMs, toMs: Math.max(runEndMs(run), fromMs + 1, ...run.events.slice(-1).map((item) => item.at_ms)) };
-      const openGroups = query.all ? [] : run.groups.filter(({ states }) => states.waiting || states.retrying);
+      const span = {
+        fromMs,
+        toMs: Math.max(
+          runEndMs(run),
+          fromMs + 1,
+          ...run.events.slice(-1).map((item) => item.at_ms),
+        ),
+      };
+      const openGroups = query.all
+        ? []
+        : run.groups.filter(({ states }) => states.waiting || states.retrying);
       const waits = [
-        ...run.waits_for.map((item) => `${item.title}${item.due_ms ? `, until ${formatDateTime(item.due_ms)}` : ""}`),
+        ...run.waits_for.map(
+          (item) => `${item.title}${item.due_ms ? `, until ${formatDateTime(item.due_ms)}` : ""}`,
+        ),
         ...openGroups.map((group) => `${group.kind} ${group.name}`),
       ];
       const eventProps = { span, vhost, apiPath, mayRetry, mayResume };
       return html`<${DetailList} entries=${[
-          ["Workflow", html`<a href=${pageUrl(["workflows"], { vhost, workflow })}><${Name} value=${workflow} /></a>`],
-          ["State", html`<${StateBadge} state=${run.state} />`],
-          ["Started", run.started_ms && formatDateTime(run.started_ms)],
-          ["Duration", runDuration(run)],
-          ["Current step", isUnfinished && (waits.slice(0, 3).join("; ") || (run.is_in_worker ? "a function in its worker" : run.state === "RUNNING" && "waiting for a worker"))],
-          ["Restarts", run.restarts > 0 && formatNumber(run.restarts)],
-          ["Retries", run.retries > 0 && formatNumber(run.retries)],
-        ]} />
-        ${run.reason && html`<div class="failure spaced"><strong>${toText(run.reason.split("\n")[0])}</strong>
+        [
+          "Workflow",
+          html`<a href=${pageUrl(["workflows"], { vhost, workflow })}><${Name} value=${workflow} /></a>`,
+        ],
+        ["State", html`<${StateBadge} state=${run.state} />`],
+        ["Started", run.started_ms && formatDateTime(run.started_ms)],
+        ["Duration", runDuration(run)],
+        [
+          "Current step",
+          isUnfinished &&
+            (waits.slice(0, 3).join("; ") ||
+              (run.is_in_worker
+                ? "a function in its worker"
+                : run.state === "RUNNING" && "waiting for a worker")),
+        ],
+        ["Restarts", run.restarts > 0 && formatNumber(run.restarts)],
+        ["Retries", run.retries > 0 && formatNumber(run.retries)],
+      ]} />
+        ${
+          run.reason &&
+          html`<div class="failure spaced"><strong>${toText(run.reason.split("\n")[0])}</strong>
           ${run.reason.includes("\n") && html`<pre>${toText(run.reason.slice(run.reason.indexOf("\n") + 1))}</pre>`}
-          ${run.state === "PAUSED" && !run.is_stuck && html`<p>Correct the code and restart the workers, or retry the run from an earlier step.</p>`}</div>`}
+          ${run.state === "PAUSED" && !run.is_stuck && html`<p>Correct the code and restart the workers, or retry the run from an earlier step.</p>`}</div>`
+        }
         ${run.warnings?.length > 0 && html`<ul class="attention">${run.warnings.map((text) => html`<li key=${text}>${toText(text)}</li>`)}</ul>`}
         ${isUnfinished && run.workers === 0 && html`<p class="failure">No worker is available for this workflow. To continue the run, start a worker that imports the workflow.</p>`}
         <div class="buttons spaced">
@@ -161,13 +293,20 @@ export function WorkflowRun({ names: [, vhost, workflow = "", id = ""], query })
           ${mayRetry && [...run.events, ...run.failed_steps].some((item) => item.step && item.error && item.state !== "retrying") && html`<${RetryRun} apiPath=${apiPath} />`}
           ${isUnfinished && html`<${CancelRun} apiPath=${apiPath} />`}
         </div>
-        ${run.groups.length > 0 && html`<section><h2>Repeated steps</h2>
-          ${run.groups.map((group) => html`<p key=${`${group.kind} ${group.name}`}><b>${group.kind} <${Name} value=${group.name} /></b>${" "}
-            <progress max=${group.total} value=${group.states.done ?? 0} aria-label=${`Steps of ${group.name}`} /> ${describeGroup(group)}</p>`)}
+        ${
+          run.groups.length > 0 &&
+          html`<section><h2>Repeated steps</h2>
+          ${run.groups.map(
+            (
+              group,
+            ) => html`<p key=${`${group.kind} ${group.name}`}><b>${group.kind} <${Name} value=${group.name} /></b>${" "}
+            <progress max=${group.total} value=${group.states.done ?? 0} aria-label=${`Steps of ${group.name}`} /> ${describeGroup(group)}</p>`,
+          )}
           ${run.failed_steps.map((item) => html`<${RunEvent} key=${item.step} event=${item} ...${eventProps} />`)}
           <p class="spaced">${run.failed_steps.length === eventCount && html`<a href=${urlWith({ count: 5 * eventCount })}>Show more failed steps</a> · `}
             <a href=${urlWith({ all: query.all ? "" : 1 })}>${query.all ? "Leave these steps out of" : "Show each of these steps in"} the timeline</a></p>
-        </section>`}
+        </section>`
+        }
         <section><h2>Timeline</h2>
           ${run.earlier > 0 && html`<p><a href=${urlWith({ count: 5 * eventCount })}>Show more of the ${pluralize(run.earlier, "earlier event")}</a></p>`}
           ${run.events.length > 0 && html`<div class="axis quiet" aria-hidden="true"><span><small>0</small><small>${formatSpan(span.toMs - span.fromMs)}</small></span></div>`}
@@ -200,8 +339,15 @@ function RunEvent({ event, span, vhost, apiPath, mayRetry, mayResume }) {
       ${(event.error || value) && html`<code>${toText(event.error || value)}</code>`}
     </summary>
     <${DetailList} entries=${[
-      ["Time", formatDateTime(fromMs)], ["Ended", durationText && event.ended_ms && formatDateTime(event.ended_ms)], ["Due", event.due_ms && formatDateTime(event.due_ms)],
-      ["Idempotency key", event.key], ["Child run", event.kind === "workflow" && html`<${Link} to=${["workflows", vhost, event.name, event.child]} name=${event.child} />`],
+      ["Time", formatDateTime(fromMs)],
+      ["Ended", durationText && event.ended_ms && formatDateTime(event.ended_ms)],
+      ["Due", event.due_ms && formatDateTime(event.due_ms)],
+      ["Idempotency key", event.key],
+      [
+        "Child run",
+        event.kind === "workflow" &&
+          html`<${Link} to=${["workflows", vhost, event.name, event.child]} name=${event.child} />`,
+      ],
     ]} />
     ${value && html`<pre>${toText(value)}</pre>`}
     ${event.stack && html`<h3>Traceback</h3><pre>${toText(event.stack)}</pre>`}
@@ -211,7 +357,9 @@ function RunEvent({ event, span, vhost, apiPath, mayRetry, mayResume }) {
 }
 
 function SendSignal({ apiPath, waits }) {
-  const names = waits.filter((wait) => wait.kind === "signal").map((wait) => wait.name.replace(/^wait for /, ""));
+  const names = waits
+    .filter((wait) => wait.kind === "signal")
+    .map((wait) => wait.name.replace(/^wait for /, ""));
   const run = async ({ name, payload }) => {
     let value;
     try {
@@ -224,21 +372,41 @@ function SendSignal({ apiPath, waits }) {
   };
   const fields = [
     { name: "name", label: "Signal", value: names[0] ?? "", isRequired: true, list: names },
-    { name: "payload", label: "Payload", type: "textarea", rows: 2, isRequired: true, hint: 'The JSON value that the workflow expects, for example true or {"by": "ada"}' },
+    {
+      name: "payload",
+      label: "Payload",
+      type: "textarea",
+      rows: 2,
+      isRequired: true,
+      hint: 'The JSON value that the workflow expects, for example true or {"by": "ada"}',
+    },
   ];
   return html`<${DialogButton} label="Send a signal" submitLabel="Send it" fields=${fields} action=${run} />`;
 }
 
 function CancelRun({ apiPath }) {
   const run = async ({ force, terminate }) => {
-    await request("POST", `${apiPath}/cancel`, { force: force === "on", terminate: terminate === "on" });
-    return force === "on" ? "The run will end within seconds." : "The run was asked to cancel itself.";
+    await request("POST", `${apiPath}/cancel`, {
+      force: force === "on",
+      terminate: terminate === "on",
+    });
+    return force === "on"
+      ? "The run will end within seconds."
+      : "The run was asked to cancel itself.";
   };
   return html`<${DialogButton} label="Cancel the run" title="Cancel this run?" submitLabel="Cancel it" isDangerous action=${run}
     text="The workflow gets the exception Cancelled, and can undo what it has done."
     fields=${[
-      { name: "terminate", label: "Terminate: interrupt its running tasks and functions", type: "checkbox" },
-      { name: "force", label: "Force: end the run within seconds, whatever it is doing", type: "checkbox" },
+      {
+        name: "terminate",
+        label: "Terminate: interrupt its running tasks and functions",
+        type: "checkbox",
+      },
+      {
+        name: "force",
+        label: "Force: end the run within seconds, whatever it is doing",
+        type: "checkbox",
+      },
     ]} />`;
 }
 
@@ -262,11 +430,15 @@ function RetryRun({ apiPath, step }) {
 
 function ResumeRun({ apiPath, hasFailed }) {
   const run = async ({ accept_changed_arguments: accepts }) => {
-    const { warning = "" } = await request("POST", `${apiPath}/resume`, { accept_changed_arguments: accepts === "on" });
+    const { warning = "" } = await request("POST", `${apiPath}/resume`, {
+      accept_changed_arguments: accepts === "on",
+    });
     return `A worker will try the run again. ${warning}`.trim();
   };
   return html`<${DialogButton} label="Resume" title="Resume this run?" fields=${[ACCEPT_FIELD]} action=${run}
-    text=${hasFailed
-      ? "A worker continues the run on the current code. Completed steps aren't repeated. If you haven't corrected the code, the run fails again."
-      : "A worker tries the run again now. If the cause is still there, the run stays paused."} />`;
+    text=${
+      hasFailed
+        ? "A worker continues the run on the current code. Completed steps aren't repeated. If you haven't corrected the code, the run fails again."
+        : "A worker tries the run again now. If the cause is still there, the run stays paused."
+    } />`;
 }
