@@ -228,9 +228,10 @@ def resolve_option(task: object, name: str, conf: "Configuration") -> Any:
     Don't keep the value, because programs change both after they have defined their tasks.
     """
     value = getattr(task, name, None)
-    check, setting = TASK_OPTIONS[name]
-    is_set = (value is not None) if check is _FLAG else bool(value)
-    return value if is_set or setting is None else getattr(conf, setting)
+    option = TASK_OPTIONS[name]
+    if value is not None and (option.check is _FLAG or value):
+        return value
+    return value if option.setting is None else getattr(conf, option.setting)
 
 
 def warn_about_options(task_name: str, options: Mapping[str, object], base: type) -> None:

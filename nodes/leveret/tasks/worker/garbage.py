@@ -1,8 +1,8 @@
 """Makes Python's garbage collector run less often while a worker handles very short tasks.
 
 Such a worker holds up to 1,000 prefetched messages. By default, the collector scans their objects
-again and again, which takes a fifth of the worker's time. Slower tasks may leave much more garbage
-behind, so they keep the default.
+in each of its three generations, which takes up to a third of the worker's time, and frees none of
+them. Slower tasks may leave much more garbage behind, so they keep the default.
 """
 
 from __future__ import annotations
@@ -10,27 +10,37 @@ from __future__ import annotations
 import gc
 from typing import Final
 
-ALLOCATIONS_PER_MESSAGE: Final = 2
+YOUNG_ALLOCATIONS_PER_MESSAGE: Final = 2
+"""The youngest generation has the cycles that short tasks leave, so it is still collected often."""
+MIDDLE_ALLOCATIONS_PER_MESSAGE: Final = 100
+"""A call has about this many objects. So many calls end before the middle generation's turn."""
 
 
 class GarbageCollectorTuner:
-    """Sets the threshold of the youngest generation, unless the program has changed it meanwhile.
+    """Sets the thresholds of the generations, unless the program has changed them meanwhile.
 
     Examples:
-        >>> tuner, before = GarbageCollectorTuner(), gc.get_threshold()
+        >>> before = gc.get_threshold()
+        >>> gc.set_threshold(700, 10, 10)
+        >>> tuner = GarbageCollectorTuner()
         >>> tuner.adapt_to(1_000)
-        >>> gc.get_threshold()[0] >= 2_000
-        True
+        >>> gc.get_threshold()
+        (2000, 50, 10)
         >>> tuner.adapt_to(0)
-        >>> gc.get_threshold() == before
-        True
+        >>> gc.get_threshold()
+        (700, 10, 10)
+        >>> gc.set_threshold(*before)
     """
 
     def __init__(self) -> None:
-        self._original = self._current = gc.get_threshold()[0]
+        self._original = self._current = gc.get_threshold()
 
     def adapt_to(self, prefetched_count: int) -> None:
-        """Choose the threshold for this many prefetched messages. Zero restores the original."""
-        if self._original and gc.get_threshold()[0] == self._current:
-            self._current = max(self._original, ALLOCATIONS_PER_MESSAGE * prefetched_count)
-            gc.set_threshold(self._current)
+        """Choose the thresholds for this many prefetched messages. Zero restores the original."""
+        young, middle, old = self._original
+        if not young or gc.get_threshold() != self._current:
+            return
+        young = max(young, YOUNG_ALLOCATIONS_PER_MESSAGE * prefetched_count)
+        middle = max(middle, MIDDLE_ALLOCATIONS_PER_MESSAGE * prefetched_count // young)
+        self._current = young, middle, old
+        gc.set_threshold(*self._current)

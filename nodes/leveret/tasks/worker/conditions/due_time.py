@@ -30,7 +30,8 @@ def delay_s(attempt: Attempt) -> float:
     """Return how long a call must still wait, or 0 if it is due."""
     longest_s = 0.0
     for delay in DELAYS:
-        longest_s = max(longest_s, delay(attempt))
+        if (remaining_s := delay(attempt)) > longest_s:
+            longest_s = remaining_s
     return longest_s
 
 
