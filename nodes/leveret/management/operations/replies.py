@@ -100,7 +100,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     rabbitmq_version: str = ""
     """The version that the node reports to RabbitMQ's clients and tools."""
     is_compiled: bool = False
-    """Whether the C extension is in use."""
+    """Whether the compiled modules are in use."""
     pid: int
     phase: NodePhase
     incarnation: int
