@@ -3,8 +3,10 @@
 import pytest
 import trio
 
+from leveret.client import Properties, connect
 from leveret.management.operations.queues.actions import cancel_delayed, discard_messages
 from leveret.server import boot
+from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.testing.tasks import worker
 
@@ -71,3 +73,37 @@ async def test_a_call_with_another_message_still_runs(app, feed, operate, levere
         result = await feed.s().set(countdown=60, task_id="twice").send()
         await operate(cancel_delayed, sequence=1)
         assert "fed" == await result
+
+
+async def test_a_deleted_call_that_waits_for_a_worker_is_revoked(
+    app, feed, operate, leveret_broker
+):
+    app.conf.broker_url = leveret_broker.url
+    async with app.open():
+        result = await feed.send()
+        assert 1 == (await operate(discard_messages, sequences=[1])).messages
+        with trio.fail_after(5), pytest.raises(TaskRevokedError):
+            await result
+
+
+@pytest.mark.parametrize(
+    ("exchange", "headers"),
+    [("amq.fanout", {}), ("", {"x-death": []}), ("", {FAILURE_HEADER: "{}"})],
+)
+async def test_what_is_left_of_an_expired_call_gets_no_end(
+    app, feed, operate, leveret_broker, exchange, headers
+):
+    app.conf.broker_url = leveret_broker.url
+    async with app.open(), connect(leveret_broker.url) as connection:
+        await feed.send()
+        async with connection.channel() as channel:
+            await channel.bind_queue("celery", "amq.fanout")
+            call = Properties(
+                correlation_id="old", headers={"task": "feed", "id": "old", **headers}
+            )
+            await channel.publish(b"", "celery", exchange=exchange, properties=call)
+        assert 1 == (await operate(discard_messages, sequences=[2])).messages
+        with trio.move_on_after(5) as wait:
+            await app.AsyncResult("old")
+
+    assert wait.cancelled_caught

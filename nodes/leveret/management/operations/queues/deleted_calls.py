@@ -8,15 +8,18 @@ from typing import Final
 
 from leveret.actors import paced
 from leveret.amqp import Properties
+from leveret.amqp.delivery import encode_route
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
 from leveret.management.operations.call_index import DeletedCall
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.queues.leaders import run_as_leader
+from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.names import RESULT_STREAM
 
 STEP_MESSAGES: Final = 250
+_END_HEADERS: Final = frozenset({"x-death", FAILURE_HEADER})
 
 
 async def read_calls(
@@ -32,17 +35,19 @@ async def read_calls(
         messages = await run_as_leader(context, uid, peek)
         async for message in paced(messages):
             with suppress(AmqpError):
-                if (call := _call_in(message)) is not None:
+                if (call := _call_in(message, queue.name)) is not None:
                     calls[message.sequence] = call
     return calls
 
 
-def _call_in(message: PeekedMessage) -> DeletedCall | None:
+def _call_in(message: PeekedMessage, queue: str) -> DeletedCall | None:
     properties = Properties.decode(message.header)
     headers = properties.headers or {}
     id_ = properties.correlation_id
     is_call = bool(id_ and headers.get("task")) and headers.get("id") == id_
     if not is_call or is_history_queue(properties.reply_to or ""):  # a run notices a lost step
         return None
-    is_awaited = message.place == "delayed" and not headers.get("ignore_result")
+    # Other messages may be left from a call that ended so long ago that its result has expired.
+    is_original = message.route == encode_route("", queue) and _END_HEADERS.isdisjoint(headers)
+    is_awaited = (is_original or message.place == "delayed") and not headers.get("ignore_result")
     return DeletedCall(str(id_), str(headers["task"]), is_awaited)
