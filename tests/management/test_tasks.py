@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
+from leveret.management.http.tasks import CHORDS_MAX
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import App, chord
 from leveret.tasks.exceptions import TaskRevokedError
@@ -156,6 +157,16 @@ async def test_a_chord_tells_how_many_parts_are_done_and_a_task_how_often_it_was
     assert (3, 4) == (waiting["done"], waiting["parts"])
     assert (6, []) == (value, after)
     assert 2 == seen["dig"]["retries"]
+
+
+async def test_large_bodies_take_no_places_in_the_list_of_chords(autojump_clock) -> None:
+    async with managed() as here, connect(here.cluster.url) as connection:
+        async with connection.channel() as channel:
+            for number in range(CHORDS_MAX):
+                await channel.declare_queue(f"celery.chord.{number}", arguments={"x-max-length": 9})
+                await channel.declare_queue(f"celery.chord.{number}.body")
+
+        assert CHORDS_MAX == len((await here.api.get(PLACE))["chords"])
 
 
 async def test_a_result_that_is_cut_or_wrong_tells_no_success(autojump_clock) -> None:

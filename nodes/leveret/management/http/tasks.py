@@ -51,6 +51,7 @@ from leveret.task_protocol.calls import call_message
 from leveret.task_protocol.events import Task, Worker
 from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.names import (
+    CHORD_BODY_SUFFIX,
     CHORD_QUEUE_PREFIX,
     REQUEST_EXCHANGE,
     RESULT_STREAM,
@@ -78,7 +79,8 @@ async def list_chords(context: NodeContext, vhost: str) -> list[JsonObject]:
     model = await read_catalog_requiring(context, vhost=vhost)
     await check_may_see_workers(context, vhost)
     queues = model.queues(vhost)
-    waiting = (queue for queue in queues if queue.name.startswith(CHORD_QUEUE_PREFIX))
+    of_chords = (queue for queue in queues if queue.name.startswith(CHORD_QUEUE_PREFIX))
+    waiting = (queue for queue in of_chords if not queue.name.endswith(CHORD_BODY_SUFFIX))
     names = [queue.name for queue in nlargest(CHORDS_MAX, waiting, key=attrgetter("uid"))]
     if not names:
         return []
