@@ -1,6 +1,7 @@
 """A group of another process makes a few requests for all its members, not one for each."""
 
 import asyncio
+import tracemalloc
 from functools import partial
 from unittest.mock import patch
 
@@ -100,6 +101,34 @@ def test_each_count_is_current_and_a_forgotten_group_is_gone_for_everybody(reade
 
     with another_process(url) as later:
         assert 0 == later.GroupResult.restore("all").completed_count()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["completed_count", "get"])
+def test_a_group_has_its_large_results_in_memory_only_once(url, method):
+    ids = [f"large-{number}" for number in range(70)]
+    size = 200_000
+    with another_process(url) as writer:
+        for id_ in ids:
+            writer.backend.store_result(id_, "x" * size, states.SUCCESS)
+
+    with another_process(url) as app:
+        results = app.ResultSet(map(app.AsyncResult, ids))
+        ask = app._results._decode_reply
+        used = []
+
+        def measure(reply):
+            used.append(tracemalloc.get_traced_memory()[0])
+            return ask(reply)
+
+        tracemalloc.start()
+        try:
+            with patch.object(app._results, "_decode_reply", measure):
+                getattr(results, method)()
+        finally:
+            tracemalloc.stop()
+
+    assert used[-1] - used[len(ids) // 2] < len(ids) * size / 4
 
 
 def test_a_joint_poll_leaves_a_long_history_complete(url):

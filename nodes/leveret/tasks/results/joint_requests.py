@@ -44,13 +44,15 @@ def growing_batches(members: Sequence[T], first_size: int = 1) -> Iterator[Seque
 def joint_poll(
     store: object, task_ids: Iterable[str], poll: Callable[[list[str]], StoredMessages]
 ) -> Generator[None]:
-    """Poll these tasks at once. During the block, `polled` has the answers, so it must not wait."""
-    ids = [id_ for id_ in task_ids if polled(store, id_) is None]
+    """Poll these tasks at once. The block gets the answers by `take_polled`, and must not wait."""
+    outer = _polled.get() or {}
+    ids = [id_ for id_ in task_ids if (store, id_) not in outer]
     if len(ids) < 2:
         yield
         return
     stored = poll(ids)
     answers = {(store, id_): stored.only(id_) for id_ in ids}
+    del stored
     token = _polled.set(answers)
     try:
         yield
@@ -59,10 +61,16 @@ def joint_poll(
         answers.clear()  # threads that the block has started keep a copy of its context
 
 
-def polled(store: object, task_id: str) -> StoredMessages | None:
-    """Return what the current `joint_poll` has read of a task."""
-    answers = _polled.get()
-    return answers.get((store, task_id)) if answers else None
+def take_polled(store: object, task_id: str) -> StoredMessages | None:
+    """Return what the current `joint_poll` has read of a task.
+
+    An end is returned only once. Its reader caches it, so large results would be in memory twice.
+    """
+    answers = _polled.get() or {}
+    stored = answers.get((store, task_id))
+    if stored is not None and stored.has_end(task_id):
+        answers.pop((store, task_id), None)
+    return stored
 
 
 @contextmanager

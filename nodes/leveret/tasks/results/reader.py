@@ -44,7 +44,7 @@ from leveret.tasks.results.joint_requests import (
     defer_deletion,
     joint_deletion,
     joint_poll,
-    polled,
+    take_polled,
 )
 from leveret.tasks.support.async_bridge import await_future, run_in_thread
 
@@ -250,7 +250,7 @@ class Results:
             self.refresh_end(task_id)
         elif self._may_be_stored(task_id) and self.reply_to() == RESULT_STREAM:
             _pin = self.cache.pin(task_id)  # otherwise a large result isn't cached
-            if is_poll and (stored := polled(self, task_id)) is not None:
+            if is_poll and (stored := take_polled(self, task_id)) is not None:
                 return self._take_stored(task_id, stored)
             stored = (
                 self._transports.blocking.poll([task_id]) if is_poll else self._read_all(task_id)
@@ -308,8 +308,9 @@ class Results:
         return ids if len(ids) > 1 else []
 
     def _take_ends(self, stored: StoredMessages) -> None:
-        for task_id in filter(stored.has_end, stored.by_key):
+        for task_id in list(filter(stored.has_end, stored.by_key)):
             self._take_stored(task_id, stored)
+            stored.forget(task_id)  # or large results would be in memory twice
 
     async def poll_async(self, task_id: str) -> TaskMeta:
         """Read a task's current state from the result stream, in trio or asyncio code."""

@@ -59,7 +59,7 @@ from leveret.tasks.results.joint_requests import (
     defer_deletion,
     joint_deletion,
     joint_poll,
-    polled,
+    take_polled,
 )
 from leveret.tasks.results.queue import stream_queue
 from leveret.tasks.results.reusable_watch import start_watch
@@ -356,7 +356,8 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def _stored_meta(self, key: object) -> dict[str, Any] | None:
         id_ = bytes_to_str(self.get_key_for_task(key))
-        return self._current_metas(polled(self._transport, id_) or self._read([id_])).get(id_)
+        stored = take_polled(self._transport, id_) or self._read([id_])
+        return self._current_metas(stored).get(id_)
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
         watched = _watched_metas.get() or {}
