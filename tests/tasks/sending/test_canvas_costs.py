@@ -1,5 +1,6 @@
 """The cost of a canvas grows no faster than its number of tasks."""
 
+import copy
 import json
 from functools import partial
 from random import Random
@@ -10,7 +11,7 @@ import trio
 
 from leveret.client import NotFound, connect
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.tasks import App, chain, chord, group, signature
+from leveret.tasks import App, Signature, chain, chord, group, signature
 from leveret.tasks.exceptions import ChordError
 from leveret.tasks.protocol.batch import OutgoingBatch, is_call
 from leveret.tasks.sending import shared_body
@@ -97,6 +98,16 @@ def test_a_chain_keeps_its_steps_when_the_one_that_it_grew_from_changes():
 
     assert chain(same.s(1), same.s(2), same.s(3), same.s(4)) == longer
     assert last is longer.tasks[-1]
+
+
+@pytest.mark.parametrize("shallow", [copy.copy, dict, lambda one: {**one}, Signature])
+def test_a_shallow_copy_shares_no_step_with_a_longer_chain(shallow):
+    start = same.s(1) | same.s(2) | same.s(3)
+    longer = start | same.s(4)
+
+    shallow(start)["kwargs"]["tasks"][0].set(task_id="taken")
+
+    assert longer.tasks[0].id is None
 
 
 def wide(width):

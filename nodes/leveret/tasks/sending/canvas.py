@@ -90,6 +90,14 @@ class _CompositeSignature(Signature):
             self._shared_count = None
         return super().__getitem__(key)
 
+    def get(self, key: str, default: Any = None) -> Any:
+        """Return an item, or `default` if there is none."""
+        return self[key] if key in self else default  # noqa: SIM401 - this is `get`
+
+    def __iter__(self) -> Iterator[str]:
+        # Without this method, `dict(self)` and `copy.copy` would bypass `__getitem__`.
+        return super().__iter__()
+
     @property
     def _inner(self) -> dict[str, Any]:
         """`kwargs`, in which the shared members must not be changed."""
@@ -663,7 +671,7 @@ def _fork(task: Any) -> Any:
     copy = Signature.__new__(type(task))
     rest = {name: one for name, one in task._inner.items() if name != task._members_key}
     body = rest.pop("body", None)
-    Signature.__init__(copy, {**task, "kwargs": rest}, app=task._app)
+    Signature.__init__(copy, dict(task.items(), kwargs=rest), app=task._app)
     copy = deepcopy(copy)
     copy._inner[task._members_key] = members
     if isinstance(task, chord):
