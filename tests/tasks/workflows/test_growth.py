@@ -1,7 +1,9 @@
 """Waiting branches and queued signals cost a run no more than their number."""
 
+import gc
 from functools import partial
 from itertools import count
+from weakref import WeakSet
 
 import pytest
 import trio
@@ -141,3 +143,33 @@ async def test_queued_signals_are_read_once_though_a_restarted_run_is_interrupte
     monkeypatch.setattr(RunWriter, "write", write_and_fail)
     async with leveret_worker(app):
         assert 100 == await count_queued(counter, 100)
+
+
+async def test_a_restart_frees_the_variables_of_a_run_that_stays_loaded(
+    app, leveret_worker, autojump_clock
+):
+    class Document: ...
+
+    documents = WeakSet()
+    counts = []
+
+    @app.workflow
+    async def collector(flow, seen, total):
+        counts.append(len(documents))
+        document = Document()
+        documents.add(document)
+        flow.query(lambda: [flow.id, id(document)])
+        if not seen:
+            await flow.wait_for("go")
+        await flow.wait_for("number")
+        if seen + 1 < total:
+            await flow.restart(seen + 1, total)
+
+    gc.disable()
+    try:
+        async with leveret_worker(app):
+            await count_queued(collector, 10)
+    finally:
+        gc.enable()
+
+    assert 0 == max(counts)

@@ -304,6 +304,7 @@ class WorkflowActivation:
             ):
                 return handled_wakeups
             self._replay.close()
+            self._replay.release()
             self._replay = self._new_replay()
             self._pause_error = self._forced_end_ms = None
 
