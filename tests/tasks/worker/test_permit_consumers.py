@@ -70,14 +70,15 @@ async def test_an_idle_worker_keeps_no_permit_from_others(
         assert 0 == len(open_consumers)
 
 
+@pytest.mark.parametrize(("concurrency", "idle_max"), [(3, 64), (5, 3)])
 async def test_few_consumers_stay_for_many_keys(
-    leveret_broker, open_consumers, autojump_clock, monkeypatch
+    leveret_broker, open_consumers, autojump_clock, monkeypatch, concurrency, idle_max
 ):
-    monkeypatch.setattr(permit_consumers, "IDLE_MAX", 3)
+    monkeypatch.setattr(permit_consumers, "IDLE_MAX", idle_max)
     farm = Farm(leveret_broker.url, at_most=1, limit_by="hare")
     app = farm.app()
 
-    async with app.open(), worker(farm.app(), farm.url):
+    async with app.open(), worker(farm.app(), farm.url, concurrency=concurrency):
         for hare in range(8):
             await (await app.tasks["feed"].send(hare, 0.01))
         await trio.sleep(1)

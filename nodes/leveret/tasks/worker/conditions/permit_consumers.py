@@ -6,7 +6,7 @@ is paused, gives its permit back, and waits for the next call with the same limi
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -35,6 +35,8 @@ class PermitConsumer:
     queue: str
     channel: Channel
     deliveries: Deliveries
+    has_key: bool
+    """Whether its limit is one of many, such as that of a customer."""
     token: Message | None = None
     """The permit that it holds, or has held last."""
     session: str = ""
@@ -63,11 +65,17 @@ class PermitConsumers:
     """Lends consumers of permit queues to calls.
 
     nursery: keeps the idle consumers. It must not delay the worker's shutdown.
+    concurrency: returns how many consumers of limits with keys may be idle. Most keys don't recur.
     """
 
     def __init__(
-        self, transport: AsyncTransport, nursery: trio.Nursery, journal: CrashJournal | None
+        self,
+        transport: AsyncTransport,
+        nursery: trio.Nursery,
+        journal: CrashJournal | None,
+        concurrency: Callable[[], int],
     ) -> None:
+        self._concurrency = concurrency
         self._transport = transport
         self._nursery = nursery
         self._journal = journal
@@ -75,14 +83,16 @@ class PermitConsumers:
         """The paused consumers, oldest first."""
 
     @asynccontextmanager
-    async def lend(self, queue: str, *, is_rate: bool) -> AsyncGenerator[PermitConsumer]:
+    async def lend(
+        self, queue: str, *, is_rate: bool, has_key: bool
+    ) -> AsyncGenerator[PermitConsumer]:
         """Lend a consumer that asks for a permit. The permit returns at the end of the block."""
         consumer = next((one for one in reversed(self._idle) if one.queue == queue), None)
         if consumer is None:
             channel = self._transport.connection.channel(transactional=is_rate)
             lowlevel.open_nowait(channel)
             deliveries = channel.consume(queue, prefetch=1, resumable=not is_rate)
-            consumer = PermitConsumer(queue, channel, deliveries)
+            consumer = PermitConsumer(queue, channel, deliveries, has_key)
         is_kept = False
         try:
             if consumer in self._idle:
@@ -124,13 +134,20 @@ class PermitConsumers:
         ):
             await consumer.set_pause(is_paused=True)
             await token.nack()
-            if len(self._idle) >= IDLE_MAX:
-                self._idle.pop(next(iter(self._idle))).timeout.cancel()
+            self._make_room_for(consumer)
             wait = _Wait(trio.Event(), trio.move_on_after(IDLE_S), interrupted)
             self._idle[consumer] = wait
             self._nursery.start_soon(self._close_unless_lent, consumer, wait)
             return True
         return False
+
+    def _make_room_for(self, consumer: PermitConsumer) -> None:
+        """Close the consumer that has been idle for longest, if there are too many."""
+        with_keys = [one for one in self._idle if one.has_key] if consumer.has_key else []
+        if with_keys and len(with_keys) >= self._concurrency():
+            self._idle.pop(with_keys[0]).timeout.cancel()
+        elif len(self._idle) >= IDLE_MAX:
+            self._idle.pop(next(iter(self._idle))).timeout.cancel()
 
     async def _close_unless_lent(self, consumer: PermitConsumer, wait: _Wait) -> None:
         try:

@@ -246,7 +246,7 @@ class ClusterLimiter:
         nursery: trio.Nursery,
         journal: CrashJournal | None,
     ) -> None:
-        self._consumers = PermitConsumers(transport, nursery, journal)
+        self._consumers = PermitConsumers(transport, nursery, journal, lambda: worker.concurrency)
         self._worker = worker
         self._transport = transport
         self._nursery = nursery
@@ -427,7 +427,9 @@ class ClusterLimiter:
                 await permit.wait_for_free_slot()
                 queue = await self._permit_queue(pool)
                 async with AsyncExitStack() as stack:
-                    lending = self._consumers.lend(queue, is_rate=bool(pool.period_s))
+                    lending = self._consumers.lend(
+                        queue, is_rate=bool(pool.period_s), has_key=bool(pool.key_option)
+                    )
                     consumer = await stack.enter_async_context(lending)
                     try:
                         token = await self._next_token(pool, consumer.deliveries, report)
