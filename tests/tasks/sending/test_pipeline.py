@@ -154,8 +154,28 @@ async def awaiting_in_plain_block(task, hares):
                 await task.send(hare)
 
 
+async def thread_in_plain_block(task, hares):
+    async with task.app.open():
+        with task.app.pipeline():
+            await run_in_thread(lambda: [task.delay(hare) for hare in hares])
+
+
+async def blocking_in_open_app(task, hares):
+    async with task.app.open(), task.app.pipeline():
+        for hare in hares:
+            task.delay(hare)
+
+
 WAYS = {"threads": in_threads}
-for way in (awaiting, in_open_app, around_open_app, mixed, awaiting_in_plain_block):
+for way in (
+    awaiting,
+    in_open_app,
+    around_open_app,
+    mixed,
+    awaiting_in_plain_block,
+    thread_in_plain_block,
+    blocking_in_open_app,
+):
     WAYS[f"{way.__name__}, trio"] = lambda *args, way=way: trio.run(way, *args)
     WAYS[f"{way.__name__}, asyncio"] = lambda *args, way=way: asyncio.run(way(*args))
 
@@ -337,6 +357,44 @@ def test_a_wait_that_would_block_the_sending_loop_is_refused(farm, feed):
 
     trio.run(main)
     assert take(farm) == [1]
+
+
+@pytest.mark.parametrize(("size", "room"), [(1, 3 * WINDOW), (3_200_000, 4)])
+def test_calls_that_block_the_sending_loop_are_bounded(farm, feed, monkeypatch, size, room):
+    monkeypatch.setattr(send_buffer, "OVERFILL_MAX", 3)
+
+    async def main():
+        async with farm.open(), farm.pipeline():
+            await feed.send([0])
+            for hare in range(room):
+                feed.delay([1 + hare, "h" * size])
+            with pytest.raises(RuntimeError, match="pipeline is full"):
+                feed.delay(["refused"])
+            await feed.send([1 + room])
+
+    trio.run(main)
+    assert [hare for hare, *_ in take(farm)] == list(range(room + 2))
+
+
+def test_a_block_outlasts_the_open_block_of_another_task(farm, feed):
+    async def serve_request():
+        async with farm.open():
+            opened.set()
+            await under_way.wait()
+
+    async def main():
+        async with trio.open_nursery() as nursery, farm.pipeline():
+            nursery.start_soon(serve_request)
+            await opened.wait()
+            for hare in range(10 * WINDOW):
+                await feed.send(hare)
+                if hare == 2 * WINDOW:
+                    under_way.set()
+
+    opened = trio.Event()
+    under_way = trio.Event()
+    trio.run(main)
+    assert take(farm) == list(range(10 * WINDOW))
 
 
 @pytest.mark.parametrize("request_", ["status", "cancel"])

@@ -104,6 +104,8 @@ class Pipelined(Destination):
     def __init__(self, app: App, *, ends_blocking: bool) -> None:
         self._app = app
         self._ends_blocking = ends_blocking
+        self._avoids_loop = ends_blocking and app._transports.is_in_opened_loop
+        """Whether even the calls of other threads must not use the loop of `App.open`."""
         self._has_ended: bool = False
         outer = current_destination.get()
         while isinstance(outer, Pipelined) and outer._has_ended:
@@ -205,8 +207,7 @@ class Pipelined(Destination):
 
     def _add(self, call: BufferedCall) -> None:
         self._report()
-        choose = self._app._transports.for_thread
-        while (room := self._buffer.add(call, choose(), blocks=True)) is not None:
+        while (room := self._buffer.add(call, self._thread_transport(), blocks=True)) is not None:
             room.result()
             self._report()
         if self._is_closing:
@@ -219,6 +220,10 @@ class Pipelined(Destination):
             self._report()
         if self._is_closing:
             await self.flush_async()
+
+    def _thread_transport(self) -> Transport:
+        transports = self._app._transports
+        return transports.blocking if self._avoids_loop else transports.for_thread()
 
     def _loop_transport(self) -> Transport:
         transports = self._app._transports
@@ -233,7 +238,7 @@ class Pipelined(Destination):
         self._report()
 
     def _drain(self, deadline: Deadline) -> None:
-        if not self._buffer.drain(self._app._transports.for_thread, deadline):
+        if not self._buffer.drain(self._thread_transport, deadline):
             raise RuntimeError(
                 "this call must wait for the pipeline's earlier calls, but it blocks the event "
                 "loop that sends them. Use its async form, or `await pipeline.flush_async()` first"

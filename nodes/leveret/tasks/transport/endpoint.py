@@ -115,9 +115,9 @@ class Endpoint:
             transport = LoopTransport(AsyncTransport(connection, channel), self.conf)
             async with transport.background:
                 await self._results.receive_in_loop(transport)
-                with self._transports.using(transport):
-                    try:
+                try:
+                    with self._transports.using(transport):
                         yield transport.inner
-                    finally:
-                        if self._transports.buffers:
-                            await self._transports.drain_buffers()
+                finally:
+                    if self._transports.buffers:  # their later calls choose another transport
+                        await self._transports.drain_buffers()

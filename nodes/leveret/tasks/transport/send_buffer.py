@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 WINDOW_MESSAGES_MAX: Final = CHUNK_MESSAGES_MAX
 WINDOW_BYTES_MAX: Final = 4 * 1024 * 1024
+OVERFILL_MAX: Final = 10
+"""How many times its size a window may reach while its caller blocks the loop that sends."""
 
 
 class BufferedCall(NamedTuple):
@@ -51,6 +53,15 @@ class _Window:
         self.size = 0
         self.batch = OutgoingBatch()
         self.ended: Future[None] = InterruptibleFuture()
+
+    def check_overfill(self) -> None:
+        """Raise `RuntimeError` if the window can't even take a call that is unable to wait."""
+        fill = max(self.message_count / WINDOW_MESSAGES_MAX, self.size / WINDOW_BYTES_MAX)
+        if fill >= OVERFILL_MAX:
+            raise RuntimeError(
+                "this call was not sent: the pipeline is full, and delay() blocks the event loop "
+                "that sends its earlier calls. Use `await task.send()` instead"
+            )
 
 
 class SendBuffer:
@@ -86,6 +97,9 @@ class SendBuffer:
         """Take a call, or else return a future after which to try again.
 
         blocks: the caller would block its thread for that future.
+
+        Raises:
+            RuntimeError: there is no room, and none can come while the caller blocks.
         """
         with self.lock:
             window = self._next
@@ -95,8 +109,10 @@ class SendBuffer:
             size = window.size + call.size
             is_full = window.calls and (count > WINDOW_MESSAGES_MAX or size > WINDOW_BYTES_MAX)
             window.transport = transport
-            if is_full and self._sending and not (blocks and self.is_blocked_by_caller):
-                return self._sending.ended
+            if is_full and self._sending:
+                if not (blocks and self.is_blocked_by_caller):
+                    return self._sending.ended
+                window.check_overfill()
             window.message_count = count
             window.size = size
             window.calls.append(call)
