@@ -5,10 +5,11 @@ import json
 import pytest
 import trio
 
+from leveret.client import AccessRefused
 from leveret.tasks import Queue, group
 from leveret.tasks.transport.async_transport import AsyncTransport
 from leveret.tasks.worker.attempts import unsent_bytes
-from leveret.tasks.worker.reporting import events, progress
+from leveret.tasks.worker.reporting import events, failed_calls, progress
 
 SIZE = 10_000
 LARGE = "x" * SIZE
@@ -151,7 +152,26 @@ async def test_follow_ups_that_wait_for_a_full_queue_let_it_drain(app, leveret_w
         assert len(results) - 1 == worker.prefetch.held_count
 
 
-async def test_a_task_that_is_far_ahead_of_the_broker_keeps_its_newest_states(
+async def test_failed_calls_that_cannot_be_kept_hold_up_no_others(app, leveret_worker, monkeypatch):
+    async def refuse(*_, **__):
+        raise AccessRefused("no permission")
+
+    monkeypatch.setattr(failed_calls, "keep_failed", refuse)
+    runs = []
+
+    @app.task(ignore_result=True)
+    async def render():
+        runs.append(None)
+        raise LookupError(LARGE)
+
+    async with leveret_worker(app, concurrency=1):
+        await app.call_async(group(render.si() for _ in range(CALLS)))
+        await trio.sleep(10)
+
+        assert CALLS == len(runs)
+
+
+async def test_a_task_that_cannot_wait_for_the_broker_keeps_its_newest_states(
     app, leveret_worker, broker_is_back
 ):
     @app.task(bind=True)
@@ -168,7 +188,7 @@ async def test_a_task_that_is_far_ahead_of_the_broker_keeps_its_newest_states(
             messages = await channel.read_keys("celery.results", result.id)
 
         stored = [json.loads(one.body)["result"][0] for one in messages[:-1]]
-        assert list(range(CALLS - FITTING, CALLS)) == stored
+        assert list(range(CALLS - FITTING - 1, CALLS)) == stored
 
 
 async def test_large_events_are_dropped_sooner_than_small_ones(app, leveret_worker, monkeypatch):

@@ -79,6 +79,7 @@ class SlotRunner:
             commit=attempt.commit,
             is_interrupted=self._worker.pools.interrupts_functions,
         )
+        context.catch_up = start.progress.catch_up
         attempt.attach(context)
         attempt.unsent = self._unsent
         limits, in_child = start.choose_pool()

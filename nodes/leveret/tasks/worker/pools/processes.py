@@ -111,6 +111,8 @@ class _ChildProcess:
                 return kind, payload
             elif request is not None and request.report_state is not None:
                 request.report_state(*payload)
+                if context is not None and context.catch_up is not None:
+                    await context.catch_up()
 
     async def wait_for_result(
         self, request: Request, context: AttemptContext, limits: TimeLimits

@@ -44,6 +44,8 @@ class AttemptContext:
     is_terminated = False
     is_stop_due = False
     deadline_s = float("inf")
+    catch_up: Callable[[], Awaitable[None]] | None = None
+    """Waits while the task's states are far ahead of the broker."""
 
     def __init__(
         self,
@@ -171,7 +173,7 @@ class AttemptContext:
             self._calls.close()
             self._replies.close()
         self.is_closed = True
-        self._prepare = self._commit = None  # breaks a reference cycle with the attempt
+        self._prepare = self._commit = self.catch_up = None  # breaks cycles with the attempt
 
     async def take_prepared(self, result: TaskResult) -> OutgoingBatch | None:
         """Return or raise what `prepare` did, unless the task has then ended in another state."""

@@ -107,6 +107,7 @@ class FailedCallKeeper:
             )
             if not stays:
                 return False
+            call.remove_unsent()  # it may wait for long, and other calls must start meanwhile
             # A requeue would run the task again, and use up its delivery limit.
             await self._held_messages.hold_for(delays.next())
         return True

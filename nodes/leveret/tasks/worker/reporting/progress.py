@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -11,13 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.client import OwnershipLost
-from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.protocol.batch import OutgoingMessage
 from leveret.tasks.protocol.message import CustomEvent
 from leveret.tasks.protocol.stored_errors import exception_to_dict
+from leveret.tasks.support.async_bridge import await_future
 from leveret.tasks.worker.attempts.attempt import Attempt
 from leveret.tasks.worker.attempts.mailbox import TakenOver
 from leveret.tasks.workflows.progress import step_reports
@@ -32,7 +34,9 @@ if TYPE_CHECKING:
 UNSENT_STATES_MAX: Final = 10_000
 """If a task is this many states ahead of the broker, its oldest unsent states are dropped."""
 UNSENT_STATES_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Likewise for their size. The newest state always stays."""
+"""Beyond this size, a task waits for the broker. If it can't, its oldest states are dropped."""
+CATCH_UP_TIMEOUT_S: Final = 5.0
+"""After waiting for this long, a task goes on, so that an outage doesn't stop it."""
 _lock: Final = interruptible_lock()
 """Guards the unsent states of all attempts, so that one without states needs no lock."""
 PROGRESS_FIELDS_MAX: Final = 8
@@ -57,6 +61,8 @@ class ProgressReporter:
         self._trio_token = trio_token
         self._unsent: deque[OutgoingMessage] = deque()
         self._unsent_size = 0
+        self._room: Future[None] | None = None
+        """While the unsent states are too large: a future after which the task may go on."""
         self._sent: trio.Event | None = None
         """While states are being sent: the event that all are sent."""
         self._is_closed = False
@@ -95,6 +101,17 @@ class ProgressReporter:
                 self._worker.events.add_task_event, state=state, meta=_summarize(meta)
             )
             self._call_in_loop(add_event, "progress", request)
+        if (room := self._room) is not None and not trio.lowlevel.in_trio_run():
+            with suppress(TimeoutError):
+                room.result(CATCH_UP_TIMEOUT_S)
+            _end_wait(room)
+
+    async def catch_up(self) -> None:
+        """Wait as `report` does in a thread, before reading a child process's next state."""
+        if (room := self._room) is not None:
+            with trio.move_on_after(CATCH_UP_TIMEOUT_S):
+                await await_future(room)
+            _end_wait(room)
 
     def report_revoked(self, *, is_terminated: bool) -> None:
         """Store REVOKED as the last state, while the function still runs.
@@ -130,11 +147,15 @@ class ProgressReporter:
         with _lock:
             size_before = self._unsent_size
             unsent += messages
-            self._unsent_size += sum(len(outgoing.body) for outgoing in messages)
+            added = sum(len(outgoing.body) for outgoing in messages)
+            self._unsent_size += added
             while len(unsent) > len(messages) and (
-                len(unsent) > UNSENT_STATES_MAX or self._unsent_size > UNSENT_STATES_BYTES_MAX
+                len(unsent) > UNSENT_STATES_MAX
+                or self._unsent_size - added > UNSENT_STATES_BYTES_MAX
             ):
                 self._unsent_size -= len(unsent.popleft().body)
+            if self._unsent_size > UNSENT_STATES_BYTES_MAX and self._room is None:
+                self._room = InterruptibleFuture()
             if messages:
                 self._attempt.add_unsent(self._unsent_size - size_before)
 
@@ -155,6 +176,10 @@ class ProgressReporter:
                 size = self._unsent_size
                 self._unsent.clear()
                 self._unsent_size = 0
+                room = self._room
+                self._room = None
+            if room is not None:
+                _end_wait(room)
             try:
                 await self._publisher.send_states(self._attempt, messages)
             except OwnershipLost:
@@ -175,6 +200,11 @@ class ProgressReporter:
         self._is_closed |= close
         if self._sent is not None:
             await self._sent.wait()
+
+
+def _end_wait(room: Future[None]) -> None:
+    with suppress(InvalidStateError):  # both the sender and a timeout end it
+        room.set_result(None)
 
 
 def _report_late(
