@@ -236,11 +236,12 @@ async def test_a_limit_of_a_task_is_named_while_calls_wait_for_it(
     assert in_progress in (None, [group["in_progress"] for group in groups])
 
 
-async def test_an_isolated_task_is_named_while_its_calls_wait(autojump_clock) -> None:
+async def test_an_isolated_task_is_named_while_its_calls_wait(autojump_clock, monkeypatch) -> None:
     async with managed(1) as here:
         app = Farm(here.cluster.url, queue="q").app()
         async with worker(app, here.cluster.url, queues=["q"], app_name="farm") as running:
             running.pools._processes = None  # a simulated clock can't wait for a real process
+            monkeypatch.setattr(type(running.pools), "has_processes", True)
             culprit = {"runs": [], "names": ["feed"], "until": time.time() + 3600}
             running.registry.crash_counts.apply_report(culprit)
             results = [await app.tasks["feed"].send("Hazel") for _ in range(6)]
