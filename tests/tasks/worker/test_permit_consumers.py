@@ -121,3 +121,20 @@ async def test_a_paused_consumer_gets_nothing_until_it_continues(leveret_broker,
             await channel.set_prefetch(5)
             with pytest.raises(PreconditionFailed, match="global prefetch"):
                 await lowlevel.request(channel, SetPause(tag, True), PauseSet)
+
+
+async def test_deleting_the_permits_of_an_idle_worker_delays_no_call(
+    leveret_broker, open_consumers, autojump_clock
+):
+    farm = Farm(leveret_broker.url, at_most=3)
+    app = farm.app()
+
+    async with app.open(), worker(farm.app(), farm.url), connect(farm.url) as connection:
+        for result in [await app.tasks["feed"].send("bob", 1) for _ in range(3)]:
+            await result
+        await trio.sleep(1)
+        (queue,) = {consumer.queue for consumer in open_consumers}
+        async with connection.channel() as channel:
+            await channel.delete_queue(queue)
+        with trio.fail_after(1):
+            await (await app.tasks["feed"].send("bob", 0.01))

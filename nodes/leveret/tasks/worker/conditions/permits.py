@@ -33,6 +33,7 @@ from leveret.amqp.system_queues import system_mark
 from leveret.client import (
     Channel,
     ClientError,
+    ConsumerCancelled,
     Deliveries,
     Message,
     NotFound,
@@ -435,6 +436,8 @@ class ClusterLimiter:
                         token = await self._next_token(pool, consumer.deliveries, report)
                     except NotFound:
                         await self._reset_pool(pool)
+                        continue
+                    except ConsumerCancelled:  # a new consumer learns whether the queue is gone
                         continue
                     self._consumers.on_token(consumer, token)
                     if permit.try_take_slot():
