@@ -64,6 +64,7 @@ SMALL_CACHES = dict.fromkeys(
         "HISTORY_SLOTS_MAX",
         "MESSAGES_PER_BLOCK",
         "RANGES_PER_PUBLISHER_MAX",
+        "RECENT_SIZES_MAX",
         "REMEMBERED_TASKS_MAX",
         "RESULT_PREFETCH",
         "SAMPLE_MESSAGES_MAX",

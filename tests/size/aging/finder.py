@@ -27,6 +27,8 @@ from tests.size.finder import BOUNDED_BY_A_SETTING, trim_logs
 from tests.size.meters import SMALL_CACHES, Words, object_counts
 
 COUNT = 1
+BOUNDED = (*BOUNDED_BY_A_SETTING, "amqp.fields:_NAME_CACHE")
+"""A compiled module has its bounds built in, so they can't be made small."""
 SMALL_CAPS = (
     SMALL_CACHES
     | dict.fromkeys(
@@ -126,7 +128,7 @@ async def _age(site: Installation, names: Collection[str], count: int) -> Words:
 def _grown(before: Words, after: Words, count: int) -> set[str]:
     """Return what has grown by nearly one for each further run."""
     grown = (what for what in after if after[what] - before[what] >= 8 * count)
-    return {what for what in grown if not any(cap in what for cap in BOUNDED_BY_A_SETTING)}
+    return {what for what in grown if not any(cap in what for cap in BOUNDED)}
 
 
 def leftovers(names: Collection[str], count: int = COUNT) -> list[str]:

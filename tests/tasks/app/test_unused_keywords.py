@@ -17,18 +17,18 @@ HARMLESS = {
         django/async_connections:_watch_statements django/outbox:send_left_calls
         django/outbox:guard_transactions
         django/worker:_close_* django/worker:_on_* sqlalchemy:_on_worker_ready tracing:on_*
-        bootsteps:__init__ canvas:on_* worker/request:__init__ worker/request:on_success
-        app/routes:__call__ routing:route routing:lambda app/trace:build_tracer
+        bootsteps:__init__ sending/canvas:on_* */request_hooks:__init__ */request_hooks:on_success
+        */app/routes:__call__ protocol/routing:route protocol/routing:lambda app/trace:build_tracer
     """,
     "Celery itself calls these, with hints for backends that poll": """
-        backends/*:_record_start backends/celery_*:_store_result backends/*:get_many
-        backends/*:wait_for_pending backends/*:apply_chord backends/celery_*:on_chord_part_return
+        *backend:_record_start */celery_backend:_store_result *backend:get_many
+        *backend:wait_for_pending *backend:apply_chord */celery_backend:on_chord_part_return
     """,
     "there is nothing to do, whatever the arguments are": """
-        __init__:maybe_patch_concurrency canvas:get result:revoke worker/worker_state:reload
-        utils/functional:noop utils/functional:pass1
+        __init__:maybe_patch_concurrency sending/canvas:get results/handles:revoke
+        worker/worker_state:reload */utils/functional:noop */utils/functional:pass1
     """,
-    "protocols": "endpoint/endpoint:revoke workflows/flow:delay signature:call*",
+    "protocols": "transport/endpoint:revoke workflows/flow:delay sending/signature:call*",
 }
 
 

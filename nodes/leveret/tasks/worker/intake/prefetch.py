@@ -21,6 +21,7 @@ PREFETCH_EXTRA_MAX: Final = 1_000
 """A lower limit would save memory, but slow down a worker whose broker is far away."""
 PREFETCH_BYTES_MAX: Final = 16 * 2**20
 """Bounds the calls that wait for a slot, those that wait for a condition, and each batch."""
+RECENT_SIZES_MAX: Final = PREFETCH_EXTRA_MAX
 PREFETCH_COUNT_MAX: Final = 65_535
 """AMQP's prefetch count has 16 bits."""
 CHECK_DELAY_S: Final = 0.025
@@ -135,7 +136,7 @@ class AdaptivePrefetch:
         sizes = self._recent_sizes
         sizes.append(size_bytes)
         total = self._recent_bytes + size_bytes
-        while len(sizes) > PREFETCH_EXTRA_MAX or total - sizes[0] >= PREFETCH_BYTES_MAX:
+        while len(sizes) > RECENT_SIZES_MAX or total - sizes[0] >= PREFETCH_BYTES_MAX:
             total -= sizes.popleft()
         self._recent_bytes = total
         earlier_count = self.fitting_count
