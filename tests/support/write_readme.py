@@ -187,11 +187,11 @@ def describe_run(data: Data) -> str:
     )
 
 
-def describe_group(data: Data) -> str:
-    ratio = median(rates_of(data, "group", "leveret")) / median(rates_of(data, "loop", "leveret"))
+def describe_pipeline(data: Data) -> str:
+    pipeline, loop = (median(rates_of(data, load, "leveret")) for load in ("pipeline", "loop"))
     return (
-        f"In [our benchmark](../reference/figures.md#job-queues), a group sent {ratio:.0f} times "
-        "as many calls a second as a loop."
+        "In [our benchmark](../reference/figures.md#job-queues), a pipeline sent "
+        f"{pipeline / loop:.0f} times as many calls a second as a plain loop."
     )
 
 
@@ -220,7 +220,7 @@ def files() -> dict[Path, str]:
             workflows=table(data, "workflows"),
             messages=table(data, "messages", "programs"),
         ),
-        TASKS_GUIDE: fill(TASKS_GUIDE, group=describe_group(data)),
+        TASKS_GUIDE: fill(TASKS_GUIDE, pipeline=describe_pipeline(data)),
         PICTURE: picture(data),
     }
 

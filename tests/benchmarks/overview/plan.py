@@ -83,6 +83,15 @@ LOADS = {
     "async-loop": Load(
         "A loop of single calls, with `await`", "job queues", ("send", 3_000), _ASYNC
     ),
+    "pipeline": Load(
+        "The loop in a pipeline",
+        "job queues",
+        ("pipeline", 10_000),
+        {"leveret": (*_PLAIN_PEERS, "celery-redis")},
+    ),
+    "async-pipeline": Load(
+        "The loop in a pipeline, with `await`", "job queues", ("pipeline", 10_000), _ASYNC
+    ),
     "group": Load("Calls in groups of 1,000", "job queues", ("send_group", 5_000), {"leveret": ()}),
     "round-trip": Load(
         "A call and its result", "job queues", ("round_trip", 500), {"leveret": _PLAIN_PEERS}
@@ -98,6 +107,12 @@ LOADS = {
         "Workflows of one step, one at a time", "workflows", (1, 1, 200), _BOTH_DBOS
     ),
     "many-runs": Load("Workflows of one step, 50 at a time", "workflows", (50, 1, 4), _BOTH_DBOS),
+    "concurrent-runs": Load(
+        "Workflows of one step, 50 at a time, from 10 threads",
+        "workflows",
+        (50, 1, 4, 10),
+        _BOTH_DBOS,
+    ),
     "busy-queue": Load(
         "One busy queue", "messages", "three nodes, one queue", {"leveret": ("quorum",)}
     ),
