@@ -25,6 +25,7 @@ from leveret.tasks.support import hooks, shared_loop
 from .async_hooks.bridge_context import current_bridge
 from .async_library import ASYNCIO
 from .database import Database
+from .handover import Handover
 
 if TYPE_CHECKING:
     from .async_hooks.loop_bridge import LoopBridge
@@ -95,15 +96,16 @@ def is_current() -> bool:
 async def run(function: Callable[[], T]) -> T:
     """Call a function in a new hook thread. Call this from asyncio."""
     bridge = _bridge_class()(sys.modules["asyncio"].get_running_loop(), database)
-    outcomes: list[Outcome[T]] = []
+    handover: Handover[T] = Handover()
 
     def main() -> None:
-        bridge.run(function, outcomes.append)
+        bridge.run(function, handover.put)
         database.close_in_thread()
 
     threading.Thread(target=copy_context().run, args=[main], name=_THREAD_NAME, daemon=True).start()
-    await bridge.serve()
-    return outcomes.pop().unwrap()
+    with handover:
+        await bridge.serve()
+        return handover.take()
 
 
 def wait_for(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:

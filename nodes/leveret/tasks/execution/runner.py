@@ -235,6 +235,7 @@ def run_untraced(
             if isinstance(error, ThreadStopped) and not request._batch_calls:
                 _clean_up_revoked(task, request)
             if _should_propagate(request, error):
+                _free_with_call(request, error)
                 raise
             return _unless_late(
                 request,
@@ -252,6 +253,14 @@ def _unless_late(request: Request, result: TaskResult) -> TaskResult:
         return result
     release_call(request)
     return TaskResult(states.IGNORED, None)
+
+
+def _free_with_call(request: Request, error: BaseException) -> None:
+    """Have the end of a call free the frames of an error, or free them now if it has ended."""
+    if (context := request.task_context) is not None:
+        context.errors.append(error)
+        if context.has_ended:
+            release_call(request)
 
 
 def _refuse_coroutine(coroutine: CoroutineType[Any, Any, Any]) -> NoReturn:

@@ -134,11 +134,14 @@ class SlotRunner:
             self._unsent.block_until_room()
         _start(attempt, in_child=False)
         result = run_task(attempt.task, request)
-        if result.size >= COUNTED_BYTES_MIN:  # the loop would notice only many calls later
-            attempt.add_unsent(result.size)
-        if request.direct_reply_to is not None:
-            self._finalizer.reply_from_thread(attempt, result)
-        return result
+        try:
+            if result.size >= COUNTED_BYTES_MIN:  # the loop would notice only many calls later
+                attempt.add_unsent(result.size)
+            if request.direct_reply_to is not None:
+                self._finalizer.reply_from_thread(attempt, result)
+            return result
+        finally:
+            del result  # its error keeps this frame, which nobody clears after a terminate
 
     def _may_defer_wakeup(self, attempt: Attempt) -> bool:
         """Return whether the caller has the result, and few results are waiting to be stored."""

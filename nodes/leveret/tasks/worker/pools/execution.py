@@ -33,6 +33,7 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
     WorkerLostError,
 )
+from leveret.tasks.execution.handover import Handover
 from leveret.tasks.execution.runner import (
     TaskResult,
     fail_externally,
@@ -300,19 +301,23 @@ class ExecutionPools:
         if task.is_async:
             return await run_with_time_limits(task, request, limits, before_call)
 
-        results: list[TaskResult] = []
+        handover: Handover[TaskResult] = Handover()
+
+        def run() -> TaskResult:
+            before_call()
+            return run_task(task, request)
 
         def call() -> None:
-            before_call()
-            # If it were returned, its error and the frames of the callers would keep each other.
-            results.append(run_task(task, request))
+            # The pool's frames would keep an error that reached them, and it would keep them.
+            handover.put(capture(run))
 
-        if self._run_function is not None:
-            with trio.move_on_after(limits[0] or float("inf")):
-                await self._run_function(call, partial(stop_delay_s, context))
-                return results.pop()
-        elif await self._run_in_thread(call, limits):
-            return results.pop()
+        with handover:
+            if self._run_function is not None:
+                with trio.move_on_after(limits[0] or float("inf")):
+                    await self._run_function(call, partial(stop_delay_s, context))
+                    return handover.take()
+            elif await self._run_in_thread(call, limits):
+                return handover.take()
         return await fail_abandoned_task(task, request, TimeLimitExceeded(limits[0]))
 
     async def _run_in_thread(self, call: Callable[[], None], limits: TimeLimits) -> bool:
