@@ -64,12 +64,16 @@ async def run_in_real_time(function):
     clock.rate = 1
     addresses = {}
     connect = socket.create_connection
+
+    def redirect(address, *args, **options):  # Other threads of this process get here, too.
+        return connect(addresses.get(address[0], address), *args, **options)
+
     async with trio.open_nursery() as nursery:
         for host in HOSTS_IN_MEMORY.get():
             serve = partial(trio.serve_tcp, partial(_forward, host), 0, host="127.0.0.1")
             [listener] = await nursery.start(serve)
             addresses[host] = listener.socket.getsockname()
-        with patch("socket.create_connection", lambda to, *rest: connect(addresses[to[0]], *rest)):
+        with patch("socket.create_connection", redirect):
             await trio.to_thread.run_sync(function)
         nursery.cancel_scope.cancel()
     clock.rate = 0
