@@ -2,6 +2,8 @@
 
 import json
 import time
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -17,6 +19,7 @@ from leveret.tasks.worker.attempts.decisions import UNFINISHED_RUNS_MAX
 from leveret.tasks.worker.attempts.poison_tasks import (
     CULPRIT_ISOLATION_S,
     CrashCounts,
+    SuspectReporter,
     _describe_suspects,
     publish_crash_report,
 )
@@ -286,6 +289,16 @@ def test_a_crash_of_a_redelivered_call_counts_once():
     for names in ([], ["ask"]):  # the start's report, and then the crash's
         counts.apply_report({"runs": ["1.0"], "names": names, "until": time.time()})
     assert 1 == counts.unfinished_runs("1.0")
+
+
+async def test_a_redelivered_call_holds_its_slot_only_for_the_confirm_of_its_report(autojump_clock):
+    publish = AsyncMock()
+    reporter = SuspectReporter(SimpleNamespace(channel=SimpleNamespace(publish=publish)))
+    began_at = trio.current_time()
+    for number in range(3):
+        await reporter.report_rerun(Request(id=str(number)))
+    assert publish.await_count == 3
+    assert trio.current_time() == began_at
 
 
 def test_runs_are_counted_for_some_hours():

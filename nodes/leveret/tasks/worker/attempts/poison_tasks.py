@@ -249,7 +249,8 @@ class SuspectReporter:
 
     def __init__(self, transport: AsyncTransport) -> None:
         self._transport = transport
-        self._rerun_reports = BatchedLookup(self._publish_reruns)
+        # A call holds its slot while it is reported, so the next ones can't come to join it.
+        self._rerun_reports = BatchedLookup(self._publish_reruns, delay_s=0)
         self._counted_runs: set[str] = set()
         """The keys of the reported runs that haven't ended."""
         self._is_stopping = False
