@@ -13,8 +13,10 @@ import trio
 
 from leveret.client.blocking import connect
 from leveret.tasks import App, Queue, chord, group, signals
-from leveret.tasks.exceptions import PipelineError
+from leveret.tasks.exceptions import DuplicateTaskError, OperationalError, PipelineError
+from leveret.tasks.sending import pipeline as pipelines
 from leveret.tasks.sending.destinations import OutboxRow
+from leveret.tasks.sending.own_ids import CallStart
 from leveret.tasks.support.async_bridge import run_in_thread
 from leveret.tasks.transport import send_buffer
 from leveret.tasks.transport.blocking_transport import BlockingTransport
@@ -38,6 +40,10 @@ def make_app(url):
 
     @app.task(name="shear", unique=True)
     def shear(hare):
+        return hare
+
+    @app.task(name="groom", unique=True, unique_until="start")
+    def groom(hare):
         return hare
 
     @app.workflow(name="harvest")
@@ -231,7 +237,9 @@ def test_an_exception_does_not_undo_earlier_calls(farm, feed):
     assert take(farm) == [1, 2]
 
 
-def test_a_cancelled_block_sends_its_earlier_calls(farm, feed):
+def test_a_cancelled_block_sends_its_earlier_calls(farm, feed, caplog, monkeypatch):
+    monkeypatch.setattr(pipelines, "SILENT_WAIT_S", WITHIN_S)
+
     async def on_trio():
         with trio.CancelScope() as scope:
             async with farm.pipeline():
@@ -252,6 +260,7 @@ def test_a_cancelled_block_sends_its_earlier_calls(farm, feed):
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(on_asyncio())
     assert take(farm) == [3, 4]
+    assert "pipeline" not in caplog.text
 
 
 @pytest.mark.usefixtures("gate")
@@ -346,6 +355,127 @@ def test_a_call_that_needs_an_answer_keeps_its_place(farm, feed):
         assert shear.delay(3) == shear.delay(3)
         feed.delay(4)
     assert take(farm) == [1, 2, 3, 4]
+
+
+def call_blocking(call):
+    return call.delay()
+
+
+def call_awaiting(call):
+    return trio.run(call.send)
+
+
+@pytest.mark.parametrize("send", [call_blocking, call_awaiting])
+@pytest.mark.parametrize("name", ["shear", "groom", "feed"])
+@pytest.mark.parametrize("options", [{}, {"task_id": "own"}])
+def test_a_refused_call_of_any_kind_stops_the_pipeline(farm, feed, send, name, options):
+    fill_narrow_queue(feed)
+    call = farm.tasks[name].s(2).set(queue="narrow", **options)
+    refused = call.freeze()
+    block = farm.pipeline()
+    block.__enter__()
+    feed.delay(1)
+    for request in (
+        lambda: (send(call), block.flush()),
+        lambda: feed.delay(3),
+        lambda: block.__exit__(None, None, None),
+    ):
+        with pytest.raises(PipelineError, match="refused") as raised:
+            request()
+        assert raised.value.unconfirmed_ids == [refused.id]
+    assert take(farm) == [1]
+    assert take(farm, "narrow") == list(range(ROOM))
+
+
+@pytest.mark.parametrize("send", [call_blocking, call_awaiting])
+def test_a_failed_lookup_stops_the_pipeline_behind_the_calls_under_way(
+    farm, feed, monkeypatch, send
+):
+    def time_out(*_):
+        raise OperationalError("no answer")
+
+    def add_failed_and_open(*arguments):
+        add_failed(*arguments)
+        gate.open()
+
+    gate = Gate(monkeypatch)
+    add_failed = send_buffer.SendBuffer.add_failed
+    monkeypatch.setattr(send_buffer.SendBuffer, "add_failed", add_failed_and_open)
+    monkeypatch.setattr(CallStart, "_find_earlier", time_out)
+    block = farm.pipeline()
+    block.__enter__()
+    feed.delay("under way")
+    queued = feed.delay("queued")
+    for request in (
+        lambda: send(feed.s(1).set(task_id="own")),
+        lambda: feed.delay("later"),
+        lambda: block.__exit__(None, None, None),
+    ):
+        with pytest.raises(PipelineError, match="no answer") as raised:
+            request()
+        assert raised.value.unconfirmed_ids == [queued.id, "own"]
+    assert take(farm) == ["under way"]
+
+
+def test_a_duplicate_does_not_stop_the_pipeline(farm, feed):
+    @farm.task(unique=True, raise_on_duplicate=True)
+    def weigh(hare):
+        return hare
+
+    with farm.pipeline():
+        weigh.delay(1)
+        with pytest.raises(DuplicateTaskError):
+            weigh.delay(1)
+        feed.delay(2)
+    assert take(farm) == [1, 2]
+
+
+def interrupt_twice(feed, results, monkeypatch):
+    class Interrupted(Future):
+        def result(self, timeout=None):
+            if timeout is None:
+                raise KeyboardInterrupt
+            return super().result(timeout)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(send_buffer, "InterruptibleFuture", Interrupted)
+        with feed.app.pipeline():
+            results.extend(feed.delay(hare) for hare in range(5))
+            raise KeyboardInterrupt
+
+
+def cancel_twice(feed, results, monkeypatch):
+    """This is what Ctrl-C does under asyncio."""
+
+    def explain_and_cancel(*arguments):
+        explain(*arguments)
+        asyncio.current_task().cancel()
+
+    async def main():
+        async with feed.app.pipeline():
+            results.extend([await feed.send(hare) for hare in range(5)])
+            asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+
+    explain = pipelines.Pipelined._explain_wait
+    monkeypatch.setattr(pipelines.Pipelined, "_explain_wait", explain_and_cancel)
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("interrupt", [interrupt_twice, cancel_twice])
+def test_an_interrupted_block_explains_its_wait_and_lists_its_calls(
+    farm, feed, monkeypatch, caplog, interrupt
+):
+    monkeypatch.setattr(pipelines, "SILENT_WAIT_S", 0.01)
+    Gate(monkeypatch)
+    results = []
+    with pytest.raises((KeyboardInterrupt, asyncio.CancelledError)) as raised:
+        interrupt(feed, results, monkeypatch)
+    ids = [result.id for result in results]
+    assert raised.value.__cause__.unconfirmed_ids == ids
+    waiting, interrupted = (one.message for one in caplog.records if one.name == "leveret.tasks")
+    assert "earlier calls (5)" in waiting
+    assert interrupted.endswith(f"may not run: 5 ({', '.join(ids)})")
 
 
 def test_a_wait_that_would_block_the_sending_loop_is_refused(farm, feed):

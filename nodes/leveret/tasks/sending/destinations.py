@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -139,7 +140,8 @@ class Destination(StateDestination):
         """Take a planned call, and return its result object."""
         if (key := plan.complete(app)) is not None:
             self.flush()
-            return unique.send_unique(app, plan.batch, key, plan.result)
+            with self.waiting_for_answer(plan.batch, plan.result):
+                return unique.send_unique(app, plan.batch, key, plan.result)
         self.submit(app, plan.batch, plan.result)
         return plan.result
 
@@ -147,9 +149,22 @@ class Destination(StateDestination):
         """Like `send`, for trio and asyncio."""
         if (key := plan.complete(app)) is not None:
             await self.flush_async()
-            return await unique.send_unique_async(app, plan.batch, key, plan.result)
+            async with self.awaiting_answer(plan.batch, plan.result):
+                return await unique.send_unique_async(app, plan.batch, key, plan.result)
         await self.submit_async(app, plan.batch, plan.result)
         return plan.result
+
+    def waiting_for_answer(
+        self, batch: OutgoingBatch, result: object
+    ) -> AbstractContextManager[None]:
+        """Return the block in which a call asks the broker, such as for its unique key."""
+        return nullcontext()
+
+    def awaiting_answer(
+        self, batch: OutgoingBatch, result: object
+    ) -> AbstractAsyncContextManager[None]:
+        """Like `waiting_for_answer`, for trio and asyncio."""
+        return nullcontext()
 
     def submit(self, app: App, batch: OutgoingBatch, result: object) -> None:
         """Take the messages that start tasks or runs. Their caller gets `result`."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import os
 from collections import deque
-from contextlib import nullcontext
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import trio
@@ -16,9 +16,9 @@ import trio
 from leveret.client.loops import current_loop
 from leveret.client.lowlevel import encode_header
 from leveret.task_protocol.histories.names import is_history_queue
-from leveret.tasks.exceptions import PipelineError
+from leveret.tasks.exceptions import OperationalError, PipelineError
 from leveret.tasks.protocol.batch import is_call
-from leveret.tasks.protocol.deadlines import NO_DEADLINE
+from leveret.tasks.protocol.deadlines import NO_DEADLINE, BrokerTimeout, Deadline
 from leveret.tasks.results.handles import AsyncResult, ResultSet
 from leveret.tasks.signals import after_task_publish
 from leveret.tasks.support.async_bridge import STEPS_PER_CHECKPOINT, await_future
@@ -29,16 +29,17 @@ from .message_builder import send_after_publish, sent_events
 from .own_ids import CallStart
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import AsyncGenerator, Collection, Generator, Iterator
 
     from leveret.tasks import App
     from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
-    from leveret.tasks.protocol.deadlines import Deadline
     from leveret.tasks.transport.interface import Transport
 
 log = logging.getLogger("leveret.tasks")
 
 SHOWN_IDS_MAX: Final = 3
+SILENT_WAIT_S: Final = 2.0
+"""How long the end of a block holds up an exception, such as Ctrl-C, before it says why."""
 
 
 class Pipeline:
@@ -135,7 +136,14 @@ class Pipelined(Destination):
         """Wait for all calls. `error` is the exception that is leaving the block."""
         self._is_closing = True
         try:
+            if error is not None:
+                with suppress(BrokerTimeout):
+                    self._drain(Deadline(SILENT_WAIT_S, min_s=0))
+                self._explain_wait(error)
             self._drain(NO_DEADLINE)
+        except BaseException as interruption:
+            self._report_interruption(interruption)
+            raise
         finally:
             self._end()
         self._report(error)
@@ -145,10 +153,37 @@ class Pipelined(Destination):
         self._is_closing = True
         try:
             with trio.CancelScope(shield=True) if trio.lowlevel.in_trio_task() else nullcontext():
+                if error is not None:
+                    loop = current_loop()
+                    with loop.cancel_scope(loop.now() + SILENT_WAIT_S):
+                        await self._buffer.drain_async()
+                    self._explain_wait(error)
                 await self._buffer.drain_async()
+        except BaseException as interruption:
+            self._report_interruption(interruption)
+            raise
         finally:
             self._end()
         self._report(error)
+
+    def _explain_wait(self, error: BaseException) -> None:
+        if self._buffer.pid == os.getpid() and (calls := self._buffer.pending()[1]):
+            log.warning(
+                "%s has ended a pipeline, which still waits for the broker to confirm its earlier "
+                "calls (%d), or for task_publish_timeout. Press Ctrl-C to stop waiting",
+                type(error).__name__,
+                len(calls),
+            )
+
+    def _report_interruption(self, interruption: BaseException) -> None:
+        """List the calls without a confirm now, because the program may end before they fail."""
+        with self._buffer.lock:
+            failed = [] if self._failure is None else self._failure.unconfirmed_ids
+            ids = failed + _unconfirmed_ids(*self._buffer.pending())
+        if ids:
+            reason = "the pipeline's wait for the broker was interrupted"
+            interruption.__cause__ = _pipeline_error(reason, ids)
+            log.error("%s. Calls that may not run: %d (%s)", reason, len(ids), ", ".join(ids))
 
     def _end(self) -> None:
         if current_destination.get() is self:  # another asyncio task may end the block
@@ -173,7 +208,8 @@ class Pipelined(Destination):
         if batch.own_ids:
             self._report()
             start = CallStart(app, batch)
-            start.announce()
+            with self.waiting_for_answer(batch, result):
+                start.announce()
             with start.sending():
                 self._add(call)
         else:
@@ -188,11 +224,30 @@ class Pipelined(Destination):
         if batch.own_ids:
             self._report()
             start = CallStart(app, batch)
-            await start.announce_async()
+            async with self.awaiting_answer(batch, result):
+                await start.announce_async()
             with start.sending():
                 await self._add_async(call)
         else:
             await self._add_async(call)
+
+    @contextmanager
+    def waiting_for_answer(self, batch: OutgoingBatch, result: object) -> Generator[None]:
+        try:
+            yield
+        except OperationalError as error:
+            self._buffer.add_failed(BufferedCall(batch.messages, [], 0, result), error)
+            self.flush()
+            raise
+
+    @asynccontextmanager
+    async def awaiting_answer(self, batch: OutgoingBatch, result: object) -> AsyncGenerator[None]:
+        try:
+            yield
+        except OperationalError as error:
+            self._buffer.add_failed(BufferedCall(batch.messages, [], 0, result), error)
+            await self.flush_async()
+            raise
 
     def _encode(self, batch: OutgoingBatch, result: object) -> BufferedCall:
         """Encode the headers now, so that bad ones fail their call, and later edits don't count."""
@@ -253,18 +308,11 @@ class Pipelined(Destination):
     def _on_failure(
         self, cause: BaseException, batch: OutgoingBatch, calls: list[BufferedCall]
     ) -> None:
-        confirmed = {id(outgoing.properties) for outgoing in batch.confirmed_messages()}
-        ids = list(dict.fromkeys(id_ for call in calls for id_ in _lost_ids(call, confirmed)))
-        shown = ", ".join(ids[:SHOWN_IDS_MAX]) + (", ..." if len(ids) > SHOWN_IDS_MAX else "")
-        self._failure = PipelineError(
-            f"the pipeline has stopped: {str(cause).rstrip('.') or type(cause).__name__}. Calls "
-            f"that may not run: {len(ids)} ({shown}). This error's unconfirmed_ids lists them",
-            ids,
-        )
+        ids = _unconfirmed_ids(batch, calls)
+        reason = f"the pipeline has stopped: {str(cause).rstrip('.') or type(cause).__name__}"
+        self._failure = _pipeline_error(reason, ids)
         self._failure.__cause__ = cause
-        if self._has_ended:  # its last wait was interrupted
-            log.error("%s", self._failure, extra={"unconfirmed_ids": ids})
-        else:
+        if not self._has_ended:
             self._app._results.cache.refuse_waits(ids, self._failure)
 
     def _report(self, leaving: BaseException | None = None) -> None:
@@ -281,6 +329,20 @@ class Pipelined(Destination):
         failure = self._failure
         if failure is not None and getattr(leaving, "__cause__", None) is not failure.__cause__:
             raise PipelineError(str(failure), failure.unconfirmed_ids) from failure.__cause__
+
+
+def _pipeline_error(reason: str, ids: list[str]) -> PipelineError:
+    shown = ", ".join(ids[:SHOWN_IDS_MAX]) + (", ..." if len(ids) > SHOWN_IDS_MAX else "")
+    return PipelineError(
+        f"{reason}. Calls that may not run: {len(ids)} ({shown}). This error's unconfirmed_ids "
+        "lists them",
+        ids,
+    )
+
+
+def _unconfirmed_ids(batch: OutgoingBatch, calls: list[BufferedCall]) -> list[str]:
+    confirmed = {id(outgoing.properties) for outgoing in batch.confirmed_messages()}
+    return list(dict.fromkeys(id_ for call in calls for id_ in _lost_ids(call, confirmed)))
 
 
 def _lost_ids(call: BufferedCall, confirmed: Collection[int]) -> Iterator[str]:

@@ -52,6 +52,8 @@ class _Window:
         self.message_count = 0
         self.size = 0
         self.batch = OutgoingBatch()
+        self.error: BaseException | None = None
+        """Why the window fails without being sent, when its turn comes."""
         self.ended: Future[None] = InterruptibleFuture()
 
     def check_overfill(self) -> None:
@@ -120,6 +122,22 @@ class SendBuffer:
                 self._send_next()
             return None
 
+    def add_failed(self, call: BufferedCall, error: BaseException) -> None:
+        """Take a call that has failed outside the buffer, and start no further window."""
+        with self.lock:
+            if self._has_failed:
+                return
+            self._next.calls.append(call)
+            self._next.error = self._next.error or error
+            if self._sending is None:
+                self._send_next()
+
+    def pending(self) -> tuple[OutgoingBatch, list[BufferedCall]]:
+        """Return the batch that is being sent, and all calls that have no outcome yet."""
+        with self.lock:
+            sending = self._sending or _Window(0)
+            return sending.batch, sending.calls + self._next.calls
+
     def drain(self, choose: Callable[[], Transport], deadline: Deadline = NO_DEADLINE) -> bool:
         """Block until all earlier calls have their outcome. Return False if that can't happen.
 
@@ -164,10 +182,14 @@ class SendBuffer:
         window = self._next
         if not window.calls:
             return
+        following = _Window(window.number + 1)
+        if window.error is not None:
+            self._next = following
+            self._end(window, window.error)
+            return
         batch = window.batch = OutgoingBatch(one for call in window.calls for one in call.messages)
         batch.queues = [queue for call in window.calls for queue in call.queues]
         batch.attempts = []
-        following = _Window(window.number + 1)
         try:
             self._sending = window
             self._next = following
