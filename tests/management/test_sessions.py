@@ -9,9 +9,8 @@ import pytest
 import trio
 
 from leveret.testing import broker, settings
+from leveret.transport import Format
 from tests.support.http_api import Api, managed
-
-SESSION = "leveret_session"
 
 
 async def session_of(api: Api) -> tuple[dict[str, str], str]:
@@ -178,6 +177,55 @@ async def test_a_logout_ends_one_session_on_all_nodes(autojump_clock) -> None:
 
     assert (204, 204, [401, 401, 401], 200) == (left.status, again.status, ended, stays.status)
     assert [] == definitions["parameters"]
+
+
+async def test_a_logout_outlasts_the_last_virtual_host(autojump_clock) -> None:
+    async with managed() as here:
+        browser = here.api.as_user("")
+        before, _ = await session_of(browser)
+        after, _ = await session_of(browser)
+        await browser.call("DELETE", "/api/login", headers=before)
+        assert 204 == (await here.api.call("DELETE", "/api/vhosts/%2F")).status
+        assert 200 == (await browser.call("GET", "/api/whoami", headers=after)).status
+        assert 204 == (await browser.call("DELETE", "/api/login", headers=after)).status
+        await here.api.call("PUT", "/api/vhosts/%2F")
+        for cookie in (before, after):
+            assert 401 == (await browser.call("GET", "/api/whoami", headers=cookie)).status
+
+
+async def test_a_logout_that_a_virtual_host_stores_leaves_it_before_its_deletion(
+    autojump_clock, monkeypatch
+) -> None:
+    monkeypatch.setattr(Format, "CLUSTER_PARAMETERS", 99)  # as while the format is held
+    async with managed() as here:
+        browser = here.api.as_user("")
+        cookie, _ = await session_of(browser)
+        await browser.call("DELETE", "/api/login", headers=cookie)
+        last = await here.api.call("DELETE", "/api/vhosts/%2F")
+        await here.api.call("PUT", "/api/vhosts/shop")
+        other = await here.api.call("DELETE", "/api/vhosts/%2F")
+        monkeypatch.undo()
+        upgraded = await here.api.call("DELETE", "/api/vhosts/shop")
+        ended = await browser.call("GET", "/api/whoami", headers=cookie)
+
+    assert [400, 204, 204, 401] == [one.status for one in (last, other, upgraded, ended)]
+
+
+async def test_a_logout_without_a_majority_reaches_the_other_nodes_later(autojump_clock) -> None:
+    async with managed(3) as here:
+        browser = here.api.as_user("")
+        cookie, _ = await session_of(browser)
+        for node in (2, 3):
+            await here.cluster.kill(node)
+        left = await browser.call("DELETE", "/api/login", headers=cookie)
+        at_once = await browser.call("GET", "/api/whoami", headers=cookie)
+        await trio.sleep(30)
+        await here.cluster.start(2)
+        await trio.sleep(30)
+        later = await here.nodes[2].as_user("").call("GET", "/api/whoami", headers=cookie)
+
+    assert [202, 401, 401] == [one.status for one in (left, at_once, later)]
+    assert "Max-Age=0" in left.headers["set-cookie"]
 
 
 @pytest.mark.parametrize(

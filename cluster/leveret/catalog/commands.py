@@ -350,7 +350,7 @@ class ReportNodeVersion(Command[NodeVersion], frozen=True, gc=False, tag=24):
 
 
 class SetParameter(Command[Parameter], frozen=True, gc=False, tag=25):
-    """Create or replace a runtime parameter."""
+    """Create or replace a runtime parameter. With an empty `vhost`, it belongs to the cluster."""
 
     vhost: Name
     component: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]

@@ -473,7 +473,8 @@ class CatalogMachine:
     # Parameters.
 
     def _set_parameter(self, command: c.SetParameter) -> c.Reply:
-        if self.model.vhost(command.vhost) is None:
+        is_of_cluster = not command.vhost and self.model.stored_format >= Format.CLUSTER_PARAMETERS
+        if not is_of_cluster and self.model.vhost(command.vhost) is None:
             return c.Refusal("not_found", "vhost", command.vhost)
         parameter = Parameter(*astuple(command))
         old = self.model.parameter(parameter.vhost, parameter.component, parameter.name)

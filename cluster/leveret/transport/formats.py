@@ -66,6 +66,7 @@ class Format:
 
     PURGE_MARKS: Final = 11
 
+    CLUSTER_PARAMETERS: Final = 12  # which belong to no virtual host
     KEPT_STEP_KEYS: Final = 12  # when an operator retries a workflow run
     KEY_RECORDS: Final = 12  # a unique key that names its call, and needs no marker
 

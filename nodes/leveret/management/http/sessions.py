@@ -29,12 +29,13 @@ from starlette.responses import Response
 
 from leveret.broker.access import Account, LoginRefused
 from leveret.broker.announcements.audit import Origin
+from leveret.broker.global_parameters import logouts_vhost
 from leveret.broker.outside_users import ChainLink, LoginAttempt, OutsideUser
 from leveret.broker.password_checks import FailedLogins
 from leveret.catalog.commands import ClearParameter, SetParameter
-from leveret.catalog.model import CatalogModel, User
+from leveret.catalog.model import User
 from leveret.management.operations.access_rules import check_tag
-from leveret.management.operations.catalog_access import change_catalog_batch
+from leveret.management.operations.catalog_access import CHANGE_TIMEOUT_S, change_catalog_batch
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import HttpError, bad_request, read_body
@@ -53,7 +54,6 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-SESSION_COOKIE: Final = "leveret_session"
 CSRF_TOKEN_HEADER: Final = "x-csrf-token"  # noqa: S105 - a header's name
 BASIC_AUTH_CHALLENGE: Final = {"www-authenticate": 'Basic realm="RabbitMQ Management"'}
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -61,6 +61,7 @@ SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 LOGIN_BYTES_MAX: Final = 8 * 1024
 LOGIN_TIMEOUT_S: Final = 10.0
 """How long a client may take to send the body of a login request."""
+LOGOUT_RETRY_S: Final = 1.0
 FAILED_LOGINS_MAX: Final = 10
 """After this many wrong passwords for one user from one address, that address must wait."""
 EXPIRY_JITTER_S: Final = 600
@@ -153,6 +154,12 @@ class Authenticator:
         self._context = context
         secret = context.endpoints.token or context.random_bytes(32)
         self._signing_key = hmac.digest(secret, b"leveret management sessions", "sha256")
+        # Browsers send a cookie to all ports of a host, so each cluster needs its own names.
+        # A node without a token is alone, and gets a new key at each start.
+        cluster = context.endpoints.token or str(context.identity.incarnation).encode()
+        self._cookie_suffix = hmac.digest(cluster, b"leveret cookie names", "sha256")[:4].hex()
+        self.session_cookie_name = f"leveret_session_{self._cookie_suffix}"
+        self._unrecorded_logouts: set[str] = set()
         self._limiter = _LoginLimiter()
         self.lifetime_s = context.config.management.session_lifetime_s
         self._outside_cookie = self.sealed_cookie("leveret_outside", OutsideSession)
@@ -165,7 +172,8 @@ class Authenticator:
 
     def sealed_cookie(self, name: str, kind: type[T]) -> SealedCookie[T]:
         """Return a cookie that every node of the cluster can read."""
-        return SealedCookie(name, kind, self._signing_key, self._context.random_bytes)
+        own_name = f"{name}_{self._cookie_suffix}"
+        return SealedCookie(own_name, kind, self._signing_key, self._context.random_bytes)
 
     async def authenticate(self, request: Request) -> Principal:
         """Return the user who sent a request.
@@ -198,7 +206,7 @@ class Authenticator:
         Raises:
             HttpError, OperationError: as for `authenticate`.
         """
-        cookie = request.cookies.get(SESSION_COOKIE)
+        cookie = request.cookies.get(self.session_cookie_name)
         if cookie is None and self._outside_cookie.is_in(request):
             session = self.read_outside_session(request)
             if session is None:
@@ -284,7 +292,7 @@ class Authenticator:
         session = self._outside_cookie.read(request)
         if session is None or session.until_s < self.now_s():
             return None
-        return None if _is_logged_out(self._context.catalog.model, session.id) else session
+        return None if self._is_logged_out(session.id) else session
 
     async def open_outside_session(self, request: Request, session: OutsideSession) -> Response:
         """Check a session's credentials, and return the response that sets its cookie.
@@ -298,8 +306,8 @@ class Authenticator:
             self._outside_cookie.write(request, response, session, session.until_s - self.now_s())
         except CookieTooLarge:
             raise LoginRefused("the tokens are too large for a browser's cookies") from None
-        if SESSION_COOKIE in request.cookies:
-            response.delete_cookie(SESSION_COOKIE, path="/", httponly=True, samesite="strict")
+        if self.session_cookie_name in request.cookies:
+            self._delete_session_cookie(response)
         return response
 
     async def _resume_outside_session(
@@ -319,24 +327,59 @@ class Authenticator:
         return _to_principal(user), Session("", self._csrf_token_for(session.id), renew_in_s)
 
     async def close_session(self, request: Request) -> Response:
-        """End the session of a browser on all nodes, if it has one, and return the response.
+        """End the session of a browser, if it has one, and return the response.
 
-        Raises:
-            OperationError: the logout couldn't be committed.
+        The status is 202 if the other nodes can't learn of it yet. The cookie is deleted anyway.
         """
-        cookie = request.cookies.get(SESSION_COOKIE, "")
+        is_recorded = True
+        cookie = request.cookies.get(self.session_cookie_name, "")
         if self._user_for_cookie(cookie) is not None:
             _name, expiry, _signature = cookie.split(".")
-            await _end_session(self._context, cookie, expires_at_s=int(expiry))
-        response = Response(status_code=204)
+            is_recorded = await self._end_session(cookie, int(expiry))
         session = self.read_outside_session(request)
         if session is not None:
-            await _end_session(self._context, session.id, expires_at_s=session.until_s)
-            if session.page_url and self.code_flow is not None:
-                response = json_response({"url": self.code_flow.logout_url(session.page_url)})
-        response.delete_cookie(SESSION_COOKIE, path="/", httponly=True, samesite="strict")
+            is_recorded &= await self._end_session(session.id, session.until_s)
+        response = Response(status_code=204 if is_recorded else 202)
+        if session is not None and session.page_url and self.code_flow is not None:
+            url = self.code_flow.logout_url(session.page_url)
+            response = json_response({"url": url}, 200 if is_recorded else 202)
+        self._delete_session_cookie(response)
         self._outside_cookie.delete(request, response)
         return response
+
+    def _delete_session_cookie(self, response: Response) -> None:
+        response.delete_cookie(self.session_cookie_name, path="/", httponly=True, samesite="strict")
+
+    async def _end_session(self, cookie: str, expires_at_s: int) -> bool:
+        """End a session on this node now, and on the others as soon as there is a majority.
+
+        Return whether the others know of it already.
+        """
+        name = _cookie_hash(cookie)
+        is_recorded = trio.Event()
+
+        async def record() -> None:
+            while self.now_s() <= expires_at_s and not is_recorded.is_set():
+                try:
+                    await _record_logout(self._context, name, expires_at_s)
+                    is_recorded.set()
+                except OperationError:
+                    await trio.sleep(LOGOUT_RETRY_S)
+            self._unrecorded_logouts.discard(name)
+
+        self._unrecorded_logouts.add(name)
+        self._context.nursery.start_soon(record)
+        with trio.move_on_after(CHANGE_TIMEOUT_S):
+            await is_recorded.wait()
+        return is_recorded.is_set()
+
+    def _is_logged_out(self, cookie: str) -> bool:
+        """Return whether the cookie's session was ended by a logout."""
+        name = _cookie_hash(cookie)
+        model = self._context.catalog.model
+        places = ["", *(vhost.name for vhost in model.vhosts())]
+        is_recorded = any(model.parameter(place, ENDED_SESSION, name) for place in places)
+        return is_recorded or name in self._unrecorded_logouts
 
     def _csrf_token_for(self, cookie: str) -> str:
         return self._sign("token", cookie)
@@ -359,7 +402,7 @@ class Authenticator:
             return None
         if not hmac.compare_digest(cookie, self._signed_cookie(user, expires_at_s)):
             return None
-        return None if _is_logged_out(self._context.catalog.model, cookie) else user
+        return None if self._is_logged_out(cookie) else user
 
     def _signed_cookie(self, user: User, expires_at_s: int) -> str:
         name = user.name.encode().hex()
@@ -425,7 +468,7 @@ async def _handle_login(authenticator: Authenticator, request: Request) -> Respo
     session = authenticator.open_session(principal)
     response = _session_response(principal, session)
     response.set_cookie(
-        SESSION_COOKIE,
+        authenticator.session_cookie_name,
         session.cookie,
         max_age=authenticator.lifetime_s,
         path="/",
@@ -457,21 +500,16 @@ class _LogoutRecord(msgspec.Struct):
     until_s: int
 
 
-def _is_logged_out(model: CatalogModel, cookie: str) -> bool:
-    """Return whether the cookie's session was ended by a logout."""
-    name = _cookie_hash(cookie)
-    return any(model.parameter(vhost.name, ENDED_SESSION, name) for vhost in model.vhosts())
-
-
-async def _end_session(context: NodeContext, cookie: str, *, expires_at_s: int) -> None:
+async def _record_logout(context: NodeContext, name: str, expires_at_s: int) -> None:
     """Record a logout on all nodes, and delete the records of expired cookies.
 
     Each record is a catalog parameter.
 
+    name: the hash of the cookie.
     expires_at_s: when the cookie expires.
 
     Raises:
-        OperationError: no majority replied, or some node doesn't support parameters yet.
+        OperationError: no majority replied, or the record was refused.
     """
     model = context.catalog.model
     now_s = context.services.now_ms() // 1000
@@ -481,9 +519,8 @@ async def _end_session(context: NodeContext, cookie: str, *, expires_at_s: int) 
         if one.component == ENDED_SESSION
         and msgspec.json.decode(one.value, type=_LogoutRecord).until_s < now_s
     ]
-    vhost = next(iter(model.vhosts())).name  # a parameter needs a vhost, and "/" may not exist
     value = msgspec.json.encode(_LogoutRecord(expires_at_s))
-    ended = SetParameter(vhost, ENDED_SESSION, _cookie_hash(cookie), value)
+    ended = SetParameter(logouts_vhost(model), ENDED_SESSION, name, value)
     for reply in await change_catalog_batch(context, [*expired, ended]):
         if isinstance(reply, OperationError):
             raise reply

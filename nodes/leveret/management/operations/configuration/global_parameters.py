@@ -13,6 +13,7 @@ from leveret.broker.global_parameters import (
     HOLD_FORMAT,
     decode_parameter_value,
     global_parameters,
+    logouts_vhost,
     make_set_parameter_command,
     storage_vhost,
 )
@@ -30,6 +31,8 @@ from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.operation import operation
 from leveret.management.operations.table import SUPERUSER, current_principal
+from leveret.node.definitions.policies import ENDED_SESSION
+from leveret.transport import Format
 
 SUBJECT: Final = "Nodes and cluster"
 
@@ -47,12 +50,21 @@ def _check_access(name: str) -> None:
 
 
 async def move_global_parameters(context: NodeContext, vhost: str) -> None:
-    """Move global parameters and a move's plan out of a virtual host that will be deleted."""
+    """Move global parameters, logouts and a move's plan out of a virtual host, to delete it."""
     model = context.catalog.model
     home = storage_vhost(model, exclude=vhost)
     for one in list(model.parameters()):
         if home and one.vhost == vhost and one.component in {COMPONENT, MOVE_PLAN}:
             await change_catalog(context, SetParameter(home, one.component, one.name, one.value))
+        elif one.vhost == vhost and one.component == ENDED_SESSION:
+            target = logouts_vhost(model, exclude=vhost)
+            if not target and model.format < Format.CLUSTER_PARAMETERS:
+                raise OperationError(
+                    "refused",
+                    f'"{vhost}" is the last virtual host, and records who has logged out',
+                    remedy="add another virtual host first, or finish the upgrade",
+                )
+            await change_catalog(context, SetParameter(target, one.component, one.name, one.value))
 
 
 @operation(access=POLICYMAKER, http_equivalent="PUT /api/global-parameters/{name}")
