@@ -112,7 +112,7 @@ async def test_a_policy_tells_what_it_would_hold_for_before_it_is_set(autojump_c
         hers = await here.api.as_user("ada").call("GET", place, pattern="", **short)
         policies = await here.api.get("/api/policies")
 
-    assert {"queues": 1, "exchanges": 1, "others": 1, "names": ["orders"]} == told
+    assert {"queues": 1, "exchanges": 1, "others": 1, "names": ["orders"], "displaced": {}} == told
     assert (1, 0) == (itself["queues"], itself["others"])
     assert (400, 401, ["old"]) == (
         wrong.status,

@@ -24,7 +24,13 @@ from leveret.management.http.paging import list_response, select_columns
 from leveret.management.http.routing import Route
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
-from leveret.management.operations.http_call import ApiCall, HttpError, HttpReply, not_found
+from leveret.management.operations.http_call import (
+    ApiCall,
+    HttpError,
+    HttpReply,
+    bad_request,
+    not_found,
+)
 from leveret.management.operations.monitoring.overview import ClusterHistory
 from leveret.management.operations.operation import register_operations
 from leveret.management.operations.registry import OPERATIONS, find_instances, operations_in
@@ -182,6 +188,17 @@ def _path_handler(
     known = routes | ({"HEAD": routes["GET"]} if "GET" in routes else {})
     allow = {"allow": ", ".join(sorted({*known, "OPTIONS"}))}
 
+    async def refuse_if_existing(request: Request) -> None:
+        if "GET" not in routes:
+            raise bad_request("this path does not support the header if-none-match")
+        try:
+            await handle(Request({**request.scope, "method": "GET"}), routes["GET"])
+        except (HttpError, OperationError) as error:
+            if (error if isinstance(error, HttpError) else to_http_error(error)).status != 404:
+                raise
+        else:
+            raise HttpError(412, "precondition_failed", "an object with this name exists already")
+
     async def serve(request: Request) -> Response:
         if request.method == "OPTIONS":
             return Response(headers=allow)
@@ -201,6 +218,8 @@ def _path_handler(
                 f"this path accepts only the methods {allow['allow']}",
                 headers=allow,
             )
+        if request.method == "PUT" and request.headers.get("if-none-match") == "*":
+            await refuse_if_existing(request)
         result = await handle(request, route)
         if isinstance(result, Response):
             return result

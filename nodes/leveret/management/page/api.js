@@ -4,10 +4,16 @@ import { parseJson, toJson, toText } from "./values.js";
 
 let csrfToken = "";
 let renewalTimer = 0;
+let logoutTimer = 0;
+let logoutRequest = null;
 
 const CALLBACK_PREFIX = "#oauth2?";
 const RETURN_KEY = "leveret-return";
 const RENEWAL_RETRY_S = 5;
+/** Set from a logout until the node has confirmed it. Only the node can delete the cookie. */
+const LOGOUT_KEY = `leveret-logging-out ${new URL(".", location.href).pathname}`;
+const LOGOUT_RETRY_S = 3;
+const FORBIDDEN = 403;
 
 /** The name of the logged-in user. */
 export let userName = "";
@@ -89,6 +95,25 @@ export const exchangePathName = (name) => name || "amq.default";
 
 /** Send a request to the API and return the response as text. `body` is a string or undefined. */
 export async function requestText(method, apiPath, body, headers = {}) {
+  // A browser resolves these names, so the request would reach another object.
+  if (/\/\.\.?(\/|$)/.test(apiPath.split("?")[0]))
+    throw new Error("The page cannot use the names “.” and “..”.");
+  const sender = { name: userName, token: csrfToken };
+  try {
+    return await send(method, apiPath, body, headers);
+  } catch (error) {
+    if (error.status !== FORBIDDEN) throw error;
+    // A login in another tab has replaced the cookie, and with it the token.
+    const session = await fetchSession();
+    if (!session || session.csrf_token === sender.token) throw error;
+    if (session.name === sender.name) return send(method, apiPath, body, headers);
+    throw new Error(`Nothing was changed, because “${session.name}” has logged in meanwhile.`, {
+      cause: error,
+    });
+  }
+}
+
+async function send(method, apiPath, body, headers) {
   let response;
   try {
     response = await fetch(`api${apiPath}`, {
@@ -125,6 +150,10 @@ export const get = (apiPath) => request("GET", apiPath);
 
 /** Return this browser's session, or null if nobody is logged in. */
 export async function fetchSession() {
+  if (isLoggingOut()) {
+    confirmLogout();
+    return null;
+  }
   try {
     return startSession(await get("/login"));
   } catch (error) {
@@ -138,6 +167,7 @@ export const fetchLoginMethods = () => get("/login/methods");
 
 /** Leave this page for the OAuth 2 provider, which sends the browser back after the login. */
 export async function goToProvider() {
+  await confirmLogout();
   const { url } = await request("POST", "/login/oauth2", {
     page_url: new URL(".", location.href).href,
   });
@@ -154,7 +184,7 @@ export async function finishProviderLogin() {
   );
   history.replaceState(null, "", sessionStorage.getItem(RETURN_KEY) || location.pathname);
   dispatchEvent(new Event("hashchange"));
-  return startSession(await request("POST", "/login/oauth2/code", answer));
+  return startNewSession(await request("POST", "/login/oauth2/code", answer));
 }
 
 async function renewSession() {
@@ -177,18 +207,56 @@ function scheduleRenewal(seconds) {
   );
 }
 
-export const logIn = async (username, password) =>
-  startSession(await request("POST", "/login", { username, password }));
+export async function logIn(username, password) {
+  await confirmLogout();
+  return startNewSession(await request("POST", "/login", { username, password }));
+}
 
+/** Log out in all tabs at once, and tell the node as soon as it answers. */
 export async function logOut() {
-  const provider = await request("DELETE", "/login");
-  scheduleRenewal(undefined);
+  localStorage.setItem(LOGOUT_KEY, "1");
+  endSession();
+  const provider = await confirmLogout();
   if (provider?.url) location.assign(provider.url);
 }
 
+const isLoggingOut = () => localStorage.getItem(LOGOUT_KEY) !== null;
+
+function confirmLogout() {
+  clearTimeout(logoutTimer);
+  if (!isLoggingOut()) return null;
+  const succeed = (provider) => {
+    localStorage.removeItem(LOGOUT_KEY);
+    return provider;
+  };
+  const retry = () => {
+    logoutTimer = setTimeout(confirmLogout, LOGOUT_RETRY_S * 1000);
+  };
+  logoutRequest ??= request("DELETE", "/login")
+    .then(succeed, retry)
+    .finally(() => (logoutRequest = null));
+  return logoutRequest;
+}
+
+addEventListener("storage", ({ key, newValue }) => key === LOGOUT_KEY && newValue && endSession());
+
+function endSession() {
+  scheduleRenewal(undefined);
+  userName = "";
+  dispatchEvent(new Event("leveret-logout"));
+}
+
+function startNewSession(session) {
+  localStorage.removeItem(LOGOUT_KEY);
+  return startSession(session);
+}
+
 function startSession(session) {
+  if (isLoggingOut()) return null; // The response was under way during the logout.
+  const isOtherUser = session.name !== userName;
   csrfToken = session.csrf_token;
   userName = session.name;
   scheduleRenewal(session.renew_in_s);
+  if (isOtherUser) dispatchEvent(new CustomEvent("leveret-user", { detail: session }));
   return session;
 }

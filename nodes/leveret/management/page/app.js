@@ -73,7 +73,7 @@ const REQUIRED_TAGS = {
   log: ["monitoring", "administrator"],
   policies: ["policymaker", "administrator"],
   processors: ["policymaker", "administrator"],
-  links: ["monitoring", "administrator"],
+  links: ["policymaker", "monitoring", "administrator"],
   users: ["administrator"],
   vhosts: ["administrator"],
   definitions: ["administrator"],
@@ -120,11 +120,12 @@ function App() {
     else fetchSession().then(setUser, setError);
   }, []);
   useEvent("leveret-logout", () => setUser(null));
+  useEvent("leveret-user", (event) => setUser(event.detail));
   if (error) return html`<main class="login"><${ErrorMessage} error=${error} /></main>`;
   if (user === undefined) return null;
   if (user === null)
     return html`<${LogIn} onDone=${setUser} error=${loginError} onError=${setLoginError} />`;
-  return html`<${Layout} user=${user} route=${route} />`;
+  return html`<${Layout} key=${user.name} user=${user} route=${route} />`;
 }
 
 function LogIn({ onDone, error, onError }) {
@@ -171,10 +172,9 @@ function Layout({ user, route }) {
     event.preventDefault();
     main.current.focus();
   };
-  const endSession = async () => {
-    await logOut();
+  const endSession = () => {
     clearRecentMessages();
-    dispatchEvent(new Event("leveret-logout"));
+    logOut();
   };
   return html`<a class="skip" href="#main" onClick=${skipToMain}>Skip to the page</a>
     <header class=${isMenuOpen && "open"}>

@@ -2,21 +2,19 @@
 
 import { html, useState } from "./html.js";
 import { get, requestText } from "./api.js";
-import { ErrorMessage, Form, Table, withNames } from "./components.js";
+import { ErrorMessage, Form, Name, Table, withNames } from "./components.js";
 import { formatNumber } from "./format.js";
 import { parseJson, toJson } from "./values.js";
 
 const LISTED_NAMES_MAX = 50;
-const KINDS = [
-  "vhosts",
-  "users",
-  "permissions",
-  "topic_permissions",
-  "policies",
-  "exchanges",
-  "queues",
-  "bindings",
-];
+const KIND_LABELS = {
+  vhosts: "virtual hosts",
+  operator_policy: "operator policies",
+  shovel: "shovels",
+  processor: "processors",
+  "federation-upstream": "upstreams",
+  "federation-upstream-set": "upstream sets",
+};
 /** The fields that identify a definition. A binding is identified by all of its fields. */
 const KEY_FIELDS = ["vhost", "name", "user"];
 
@@ -43,31 +41,87 @@ function sortKeys(value) {
 
 const isEqual = (left, right) => toJson(sortKeys(left ?? null)) === toJson(sortKeys(right ?? null));
 
-/** For each kind, count the new and the unchanged definitions, and list those with different settings. */
+/** Return a file's lists by kind. Each component of the parameters is a kind. */
+const byKind = ({ parameters = [], ...sections }) => ({
+  ...sections,
+  ...Object.groupBy(parameters, (parameter) => parameter.component),
+});
+
+const toTags = ({ tags = "" }) =>
+  (Array.isArray(tags) ? tags : tags.split(",")).map((tag) => tag.trim()).filter(Boolean);
+
+/** Return whether an import replaces a user's password or tags. It erases those that it lacks. */
+const changesLogin = (user, old) =>
+  Boolean(user.password) ||
+  (user.password_hash ?? "") !== old.password_hash ||
+  !isEqual(toTags(user), old.tags);
+
+function differs(kind, definition, old) {
+  if (kind === "users")
+    return changesLogin(definition, old) || !isEqual(definition.limits ?? {}, old.limits);
+  // A queue's type is among its arguments.
+  const names = Object.keys(definition).filter((name) => kind !== "queues" || name !== "type");
+  return names.some((name) => name in old && !isEqual(definition[name], old[name]));
+}
+
+/** For each kind, count the new and the unchanged definitions, and list those that differ. */
 function diffDefinitions(imported, current) {
-  return KINDS.filter((kind) => imported[kind]?.length).map((kind) => {
+  const currentByKind = byKind(current);
+  return Object.entries(byKind(imported)).map(([kind, definitions]) => {
     const existing = new Map(
-      (current[kind] ?? []).map((definition) => [definitionKey(kind, definition), definition]),
+      (currentByKind[kind] ?? []).map((old) => [definitionKey(kind, old), old]),
     );
     const row = { kind, added: 0, differing: [], unchanged: 0 };
-    for (const definition of imported[kind]) {
+    for (const definition of definitions) {
       const old = existing.get(definitionKey(kind, definition));
-      const isUnchanged =
-        old &&
-        Object.keys(definition).every(
-          (name) => !(name in old) || isEqual(definition[name], old[name]),
-        );
       if (old === undefined) row.added++;
-      else if (isUnchanged) row.unchanged++;
-      else row.differing.push(definition.name ?? definition.user);
+      else if (differs(kind, definition, old))
+        row.differing.push(definition.name ?? definition.user);
+      else row.unchanged++;
     }
     return row;
   });
 }
 
-export function Definitions() {
+/** Ask the node what it would import from a file, and compare that with what it has. */
+async function previewFile(selectedFile, userName) {
+  const text = await selectedFile.text();
+  let preview;
+  try {
+    preview = parseJson(await requestText("POST", "/definitions?preview=true", text));
+  } catch (error) {
+    error.message = error.message.replace(/^The body/, () => selectedFile.name);
+    throw error;
+  }
+  const current = await get("/definitions");
+  const [me, oldMe] = [preview.definitions, current].map(({ users = [] }) =>
+    users.findLast((user) => user.name === userName),
+  );
+  return {
+    name: selectedFile.name,
+    text,
+    rows: diffDefinitions(preview.definitions, current),
+    leftOut: preview.left_out,
+    changesMe: Boolean(me && oldMe && changesLogin(me, oldMe)),
+  };
+}
+
+function Omissions({ title, items }) {
+  if (!items.length) return null;
+  return html`<h3 class="warning">${title}</h3>
+    <ul>${items.map((item) => html`<li><p><${Name} value=${item} /></p></li>`)}</ul>`;
+}
+
+const OWN_LOGIN_FIELD = {
+  name: "own",
+  type: "checkbox",
+  label: "Replace my own password and tags with those in the file. This may lock me out.",
+};
+
+export function Definitions({ user }) {
   const [error, setError] = useState(null);
   const [file, setFile] = useState(null);
+  const [report, setReport] = useState(null);
   const exportFile = async () => {
     try {
       const text = await requestText("GET", "/definitions"); // not parsed, so that the file is exactly what the API sent
@@ -85,31 +139,29 @@ export function Definitions() {
     const [selectedFile] = event.target.files;
     setFile(null);
     setError(null);
-    if (!selectedFile) return;
-    try {
-      const text = await selectedFile.text();
-      setFile({
-        name: selectedFile.name,
-        text,
-        rows: diffDefinitions(parseJson(text), await get("/definitions")),
-      });
-    } catch (failure) {
-      setError(
-        failure instanceof SyntaxError
-          ? new Error(`${selectedFile.name} is not a JSON file: ${failure.message}`)
-          : failure,
-      );
-    }
+    setReport(null);
+    if (selectedFile) await previewFile(selectedFile, user.name).then(setFile, setError);
   };
-  const importFile = async () => {
-    await requestText("POST", "/definitions", file.text);
+  const importFile = async ({ own }) => {
+    if (file.changesMe && !own)
+      throw new Error("The file changes your own user. Confirm that, or take it out of the file.");
+    let result;
+    try {
+      result = parseJson(await requestText("POST", "/definitions?report=true", file.text));
+    } catch (failure) {
+      failure.remedy = "A part of the file may have been imported. Choose it again to compare.";
+      throw failure;
+    }
     setFile(null);
-    return withNames`${file.name} was imported.`;
+    setReport(result);
+    return result.left_out.length || result.refused.length
+      ? withNames`Only a part of ${file.name} could be imported.`
+      : withNames`${file.name} was imported.`;
   };
   const columns = [
     {
       name: "Kind",
-      render: (row) => row.kind.replace("vhosts", "virtual hosts").replace("_", " "),
+      render: (row) => KIND_LABELS[row.kind] ?? row.kind.replace("_", " "),
     },
     { name: "New", isNumber: true, render: (row) => formatNumber(row.added) },
     {
@@ -126,13 +178,24 @@ export function Definitions() {
     <section><h2>Export</h2><p>The file contains the hashes of all passwords, so keep it secret.</p>
       <button type="button" onClick=${exportFile}>Save the file</button></section>
     <section><h2>Import</h2>
-      <label class="field"><span>A file from Leveret or RabbitMQ</span><input type="file" accept=".json,application/json" onChange=${chooseFile} /></label>
+      <label class="field"><span>A file from Leveret or RabbitMQ</span><input type="file" accept=".json,application/json" onClick=${(event) => (event.target.value = "")}
+        onChange=${chooseFile} /></label>
       ${
         file &&
-        html`<${Form} fields=${[]} submitLabel="Import" action=${importFile}>
-        ${file.rows.length ? html`<${Table} label="Definitions in the file" columns=${columns} rows=${file.rows} keyOf=${(row) => row.kind} />` : html`<p>The file contains no definitions.</p>`}
-        <p class="quiet">An import deletes nothing. It replaces users, permissions and policies. Existing queues and exchanges keep their settings.</p>
+        html`<${Form} fields=${file.changesMe ? [OWN_LOGIN_FIELD] : []}
+        submitLabel="Import" action=${importFile}>
+        ${file.rows.length ? html`<${Table} label="Definitions in the file" columns=${columns} rows=${file.rows} keyOf=${(row) => row.kind} />` : html`<p>The file contains nothing to import.</p>`}
+        <${Omissions} title="Not supported, so this will be left out" items=${file.leftOut} />
+        <p class="quiet">An import deletes nothing. It replaces users, permissions, policies, links and processors. Existing queues and exchanges keep their settings.</p>
       </${Form}>`
+      }
+      ${
+        report &&
+        html`<div role="status">
+          <${Omissions} title="Refused" items=${report.refused} />
+          <${Omissions} title="Not supported, so this was left out" items=${report.left_out} />
+          ${report.refused.length + report.left_out.length > 0 && html`<p>The rest was imported.</p>`}
+        </div>`
       }
     </section>`;
 }

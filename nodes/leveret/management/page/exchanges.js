@@ -3,6 +3,8 @@
 import { html, useState } from "./html.js";
 import { encodePath, exchangePathName, request } from "./api.js";
 import { ExchangeBalance } from "./balance.js";
+import { create, trimName } from "./changes.js";
+import { listUrl, useListQuery } from "./lists.js";
 import { useLive } from "./live.js";
 import {
   Badge,
@@ -75,6 +77,7 @@ export function Exchanges({ query }) {
   const [exchanges] = useLive(
     `/exchanges?${new URLSearchParams({ page, name, sort, sort_reverse: down === "1" })}`,
   );
+  useListQuery("exchanges", query, exchanges);
   const vhosts = useVhosts();
   const navigate = (changes) => {
     location.hash = pageUrl(["exchanges"], { name, sort, down, ...changes });
@@ -90,14 +93,25 @@ export function Exchanges({ query }) {
       value: "direct",
     },
     {
+      name: "durable",
+      label: "Durable: the exchange and its bindings survive a restart",
+      type: "checkbox",
+      value: true,
+    },
+    {
       name: "alternate",
       label: "Alternate exchange",
       hint: "Gets the messages that match no binding. Leave empty to drop them, or return them to publishers that ask for it",
     },
   ];
-  const add = async ({ name: newName, vhost = vhosts[0] ?? "/", type, alternate }) => {
-    const options = alternate ? { "alternate-exchange": alternate } : {};
-    await request("PUT", `/exchanges${encodePath(vhost, newName)}`, { type, arguments: options });
+  const add = async ({ vhost = vhosts[0] ?? "/", type, durable, ...typed }) => {
+    const newName = trimName(typed.name);
+    const alternate = typed.alternate.trim();
+    await create(`The exchange “${newName}”`, `/exchanges${encodePath(vhost, newName)}`, {
+      type,
+      durable: durable === "on",
+      arguments: alternate ? { "alternate-exchange": alternate } : {},
+    });
     location.hash = pageUrl(["exchanges", vhost, newName]);
     return withNames`Exchange ${newName} was added.`;
   };
@@ -158,7 +172,7 @@ export function Exchange({ names: [, vhost, pathName] }) {
 function DeleteExchange({ exchange, apiPath, bindingCount }) {
   const run = async () => {
     await request("DELETE", apiPath);
-    location.hash = pageUrl(["exchanges"]);
+    location.hash = listUrl("exchanges");
     return withNames`Exchange ${exchange.name} was deleted.`;
   };
   return html`<${DialogButton} label="Delete" title=${withNames`Delete exchange ${exchange.name}?`} submitLabel="Delete the exchange" isDangerous action=${run}
@@ -283,7 +297,8 @@ function AddBinding({ exchange }) {
         ]
       : []),
   ];
-  const run = async ({ destination, kind, routing_key, arguments: bindingArguments = "" }) => {
+  const run = async ({ kind, routing_key, arguments: bindingArguments = "", ...typed }) => {
+    const destination = trimName(typed.destination);
     await request(
       "POST",
       `/bindings${encodePath(exchange.vhost, "e", exchange.name, kind, destination)}`,

@@ -2,11 +2,13 @@
 
 import { html } from "./html.js";
 import { encodePath, request } from "./api.js";
+import { create, replace, trimName } from "./changes.js";
 import { useLive } from "./live.js";
-import { DialogButton, Empty, Loaded, Table, withNames } from "./components.js";
+import { DialogButton, Empty, Loaded, Name, Table, withNames } from "./components.js";
 import { parseJsonObject } from "./publish.js";
 import { useVhosts, VHOST_COLUMN, vhostField, visibleColumns } from "./queues.js";
 import { formatNumber } from "./format.js";
+import { parseJson, toJson } from "./values.js";
 
 const SHOVEL_EXAMPLE = `{
   "src-uri": "amqp://user:password@other-broker",
@@ -18,30 +20,95 @@ const UPSTREAM_EXAMPLE = `{
   "uri": "amqp://user:password@other-broker"
 }`;
 const TYPES = { shovel: "Shovel", exchange: "Federated exchange", queue: "Federated queue" };
+const COMPONENTS = {
+  shovel: {
+    noun: "shovel",
+    example: SHOVEL_EXAMPLE,
+    hint: "JSON. A URI without a host means this cluster. amqp:// is saved with this virtual host",
+  },
+  "federation-upstream": {
+    noun: "upstream",
+    example: UPSTREAM_EXAMPLE,
+    hint: "JSON. To use the upstream, name it in a policy's federation-upstream",
+  },
+  "federation-upstream-set": { noun: "upstream set", hint: "A JSON list of upstreams" },
+};
+/** A URI with neither a host nor a virtual host. */
+const BARE_URI = /^(amqps?:\/\/(?:[^/?]*@)?)(\?.*)?$/;
 
-export function Links() {
-  const [links] = useLive("/links");
-  const vhosts = useVhosts();
-  const setButton = (label, component, example, hint) => {
-    const fields = [
-      {
-        name: "name",
-        label: "Name",
-        isRequired: true,
-        hint: "An existing one with this name is replaced",
-      },
-      ...vhostField(vhosts),
-      { name: "definition", label: "Definition", type: "textarea", value: example, hint },
-    ];
-    const action = async ({ name, vhost = vhosts[0] ?? "/", definition }) => {
-      await request("PUT", `/parameters/${component}${encodePath(vhost, name)}`, {
-        value: parseJsonObject(definition, "Definition"),
-      });
-      return withNames`${name} was set.`;
-    };
-    return html`<${DialogButton} label=${label} fields=${fields} submitLabel="Set" action=${action} />`;
+/**
+ * Parse a definition. As in RabbitMQ, a shovel's bare URI means the virtual host `/`, so each new
+ * one gets the shovel's own virtual host. Those of `old` keep their meaning.
+ */
+function parseDefinition({ component, vhost, value: old = {} }, text) {
+  if (component === "federation-upstream-set") return parseJson(text);
+  const value = parseJsonObject(text, "Definition");
+  if (component !== "shovel" || vhost === "/") return value;
+  for (const key of ["src-uri", "dest-uri"].filter((name) => name in value)) {
+    const complete = (uri) =>
+      typeof uri !== "string" || [old[key]].flat().includes(uri)
+        ? uri
+        : uri.replace(BARE_URI, (_, start, query = "") => `${start}${encodePath(vhost)}${query}`);
+    value[key] = Array.isArray(value[key]) ? value[key].map(complete) : complete(value[key]);
+  }
+  return value;
+}
+
+const pathOf = ({ component, vhost, name }) => `/parameters${encodePath(component, vhost, name)}`;
+
+const definitionField = (component, value) => ({
+  name: "definition",
+  label: "Definition",
+  type: "textarea",
+  rows: 7,
+  value,
+  hint: COMPONENTS[component].hint,
+});
+
+function AddParameter({ label, component, vhosts }) {
+  const { noun, example } = COMPONENTS[component];
+  const add = async ({ name, vhost = vhosts[0] ?? "/", definition }) => {
+    const parameter = { component, vhost, name: trimName(name) };
+    const value = parseDefinition(parameter, definition);
+    await create(`The ${noun} “${parameter.name}”`, pathOf(parameter), { value });
+    return withNames`${parameter.name} was set.`;
   };
-  const restart = (link) => async () => {
+  const fields = [
+    { name: "name", label: "Name", isRequired: true },
+    ...vhostField(vhosts),
+    definitionField(component, example),
+  ];
+  return html`<${DialogButton} label=${label} fields=${fields} submitLabel="Set" action=${add} />`;
+}
+
+function deletionEffect({ component, value }) {
+  if (component !== "shovel") return "The federation links that use it will stop.";
+  return value["src-exchange"] && !value["src-queue"]
+    ? "Its queue at the source will be deleted, too, with all messages in it."
+    : "Messages that it has not moved yet stay in their queue.";
+}
+
+function ParameterActions({ parameter }) {
+  const { component, name, value } = parameter;
+  const { noun } = COMPONENTS[component];
+  const change = async ({ definition }) => {
+    await replace(pathOf(parameter), { value }, { value: parseDefinition(parameter, definition) });
+    return withNames`${name} was changed.`;
+  };
+  const remove = async () => {
+    await request("DELETE", pathOf(parameter));
+    return withNames`${name} was deleted.`;
+  };
+  return html`<${DialogButton} label="Edit" ariaLabel=${`Edit ${name}`} submitLabel="Save"
+      title=${withNames`Edit ${noun} ${name}`} action=${change}
+      fields=${[definitionField(component, toJson(value, 2))]} />
+    <${DialogButton} label="Delete" ariaLabel=${`Delete ${name}`} isDangerous action=${remove}
+      title=${withNames`Delete ${noun} ${name}?`} submitLabel=${`Delete the ${noun}`}
+      text=${deletionEffect(parameter)} />`;
+}
+
+function RestartLink({ link }) {
+  const restart = async () => {
     const path =
       link.type === "shovel"
         ? `/shovels/vhost${encodePath(link.vhost, link.name)}`
@@ -49,16 +116,36 @@ export function Links() {
     await request("DELETE", `${path}/restart`);
     return withNames`The link of ${link.name} is restarting.`;
   };
-  const remove = (link) => async () => {
-    await request("DELETE", `/shovels/vhost${encodePath(link.vhost, link.name)}`);
-    return withNames`Shovel ${link.name} was deleted.`;
+  return html`<${DialogButton} label="Restart" ariaLabel=${`Restart ${link.name}`}
+    title=${withNames`Restart the link of ${link.name}?`} submitLabel="Restart the link"
+    text="It waits for its confirms, and then connects again." action=${restart} />`;
+}
+
+/** The buttons are below the name, so that they stay in view however wide the table is. */
+const nameCell = (name, type, buttons) =>
+  html`<${Name} value=${name} /> <small>${type}</small><div class="buttons">${buttons}</div>`;
+
+function LinkTable({ links, parameters, vhosts, mayChange }) {
+  const buttons = (link) => {
+    const shovel = parameters.find(
+      ({ component, vhost, name }) =>
+        component === link.type && vhost === link.vhost && name === link.name,
+    );
+    return html`${link.node && html`<${RestartLink} link=${link} />`}
+      ${shovel && html`<${ParameterActions} parameter=${shovel} />`}`;
   };
   const columns = [
-    { name: "Name", render: (link) => link.name },
+    {
+      name: "Name",
+      render: (link) => nameCell(link.name, TYPES[link.type], mayChange && buttons(link)),
+    },
     VHOST_COLUMN,
-    { name: "Type", isWideOnly: true, render: (link) => TYPES[link.type] },
-    { name: "From", isWideOnly: true, isLong: true, render: (link) => link.source },
-    { name: "To", isWideOnly: true, isLong: true, render: (link) => link.destination },
+    {
+      name: "From and to",
+      isWideOnly: true,
+      isLong: true,
+      render: (link) => withNames`${link.source} → ${link.destination}`,
+    },
     {
       name: "State",
       isLong: true,
@@ -75,23 +162,59 @@ export function Links() {
       isWideOnly: true,
       render: (link) => formatNumber(link.pending),
     },
-    {
-      name: "Actions",
-      render: (link) => html`<div class="buttons">
-        ${link.node && html`<${DialogButton} label="Restart" ariaLabel=${`Restart ${link.name}`} title=${withNames`Restart the link of ${link.name}?`} text="It waits for its confirms, and then connects again." submitLabel="Restart the link" action=${restart(link)} />`}
-        ${
-          link.type === "shovel" &&
-          html`<${DialogButton} label="Delete" ariaLabel=${`Delete ${link.name}`} title=${withNames`Delete shovel ${link.name}?`} submitLabel="Delete the shovel" isDangerous action=${remove(link)}
-          text=${link.ends.src_exchange ? "Its queue at the source will be deleted, too, with all messages in it." : "Messages that it has not moved yet stay in their queue."} />`
-        }</div>`,
-    },
   ];
+  if (!links.length)
+    return html`<${Empty}><p>There are no links yet. Set a shovel, or set an upstream and a policy that names it.</p></${Empty}>`;
+  return html`<${Table} label="Links" columns=${visibleColumns(columns, vhosts)} rows=${links}
+    keyOf=${(link) => link.id} />`;
+}
+
+const withoutPasswords = (value) => toJson(value).replace(/:\/\/[^"/]*@|\?[^"]*/g, hideSecret);
+const hideSecret = (part) => (part.startsWith("?") ? "" : "://");
+
+function ParameterSection({ title, parameters, vhosts }) {
+  if (!parameters.length) return null;
+  const renderName = (row) =>
+    nameCell(
+      row.name,
+      COMPONENTS[row.component].noun,
+      html`<${ParameterActions} parameter=${row} />`,
+    );
+  const columns = [
+    { name: "Name", render: renderName },
+    VHOST_COLUMN,
+    { name: "Definition", isLong: true, render: (row) => withoutPasswords(row.value) },
+  ];
+  return html`<section><h2>${title}</h2><${Table} label=${title} rows=${parameters}
+    columns=${visibleColumns(columns, vhosts)} keyOf=${pathOf} /></section>`;
+}
+
+export function Links({ user }) {
+  const hasTag = (tag) => user.tags.includes(tag) || user.tags.includes("administrator");
+  const mayChange = hasTag("policymaker");
+  // A policymaker sees the definitions, but needs the tag `monitoring` to see the state.
+  const showsState = hasTag("monitoring") || !mayChange;
+  const paths = [showsState && "/links", mayChange && "/parameters"].filter(Boolean);
+  const responses = useLive(...paths);
+  const vhosts = useVhosts();
+  const parameters = (mayChange && responses.at(-1).data) || [];
+  const shovels = parameters.filter(({ component }) => component === "shovel");
+  const upstreams = parameters.filter(({ component }) => component.startsWith("federation-"));
+  const content = (rows) =>
+    showsState
+      ? html`<${LinkTable} links=${rows} parameters=${shovels} vhosts=${vhosts}
+          mayChange=${mayChange} />`
+      : html`<p class="quiet">To see the state of the links, you need the tag monitoring.</p>
+          <${ParameterSection} title="Shovels" parameters=${shovels} vhosts=${vhosts} />`;
   return html`<h1>Links</h1>
     <p>Shovels and federation links move messages between brokers. A link's counts start again when it moves to another node.</p>
-    <div class="bar">${setButton("Set a shovel", "shovel", SHOVEL_EXAMPLE, "JSON. A URI without a host means this cluster")}
-      ${setButton("Set an upstream", "federation-upstream", UPSTREAM_EXAMPLE, "JSON. To use the upstream, name it in a policy's federation-upstream")}</div>
-    <${Loaded} response=${links}>${(rows) =>
-      rows.length
-        ? html`<${Table} label="Links" columns=${visibleColumns(columns, vhosts)} rows=${rows} keyOf=${(link) => link.id} />`
-        : html`<${Empty}><p>There are no links yet. Set a shovel, or set an upstream and a policy that names it.</p></${Empty}>`}</${Loaded}>`;
+    ${
+      mayChange &&
+      html`<div class="bar">
+        <${AddParameter} label="Set a shovel" component="shovel" vhosts=${vhosts} />
+        <${AddParameter} label="Set an upstream" component="federation-upstream"
+          vhosts=${vhosts} /></div>`
+    }
+    <${Loaded} response=${responses[0]}>${content}</${Loaded}>
+    <${ParameterSection} title="Upstreams" parameters=${upstreams} vhosts=${vhosts} />`;
 }

@@ -127,6 +127,7 @@ function applyChange(old, [name, ...rest], value) {
 }
 
 const histories = new Map();
+addEventListener("leveret-user", () => histories.clear());
 
 /** Fill the named history with earlier samples, given as columns with the times first. */
 export function seedHistory(name, columns) {

@@ -2,6 +2,7 @@
 
 import { html } from "./html.js";
 import { encodePath, request } from "./api.js";
+import { create, trimName } from "./changes.js";
 import { useLive } from "./live.js";
 import { DialogButton, Empty, Loaded, Table, withNames } from "./components.js";
 import { parseJsonObject } from "./publish.js";
@@ -19,8 +20,15 @@ const EXAMPLE = `{
 export function Processors() {
   const [processors] = useLive("/processors");
   const vhosts = useVhosts();
-  const setProcessor = async ({ name, vhost = vhosts[0] ?? "/", definition }) => {
+  const setProcessor = async ({ name, vhost, definition }) => {
     await request("PUT", `/parameters/processor${encodePath(vhost, name)}`, {
+      value: parseJsonObject(definition, "Definition"),
+    });
+    return withNames`Processor ${name} was set.`;
+  };
+  const addProcessor = async ({ name: typedName, vhost = vhosts[0] ?? "/", definition }) => {
+    const name = trimName(typedName);
+    await create(`The processor “${name}”`, `/parameters/processor${encodePath(vhost, name)}`, {
       value: parseJsonObject(definition, "Definition"),
     });
     return withNames`Processor ${name} was set.`;
@@ -28,15 +36,7 @@ export function Processors() {
   const fields = (processor) => [
     ...(processor
       ? []
-      : [
-          {
-            name: "name",
-            label: "Name",
-            isRequired: true,
-            hint: "An existing processor with this name is replaced",
-          },
-          ...vhostField(vhosts),
-        ]),
+      : [{ name: "name", label: "Name", isRequired: true }, ...vhostField(vhosts)]),
     {
       name: "definition",
       label: "Definition",
@@ -73,7 +73,7 @@ export function Processors() {
   ];
   return html`<h1>Processors</h1>
     <p>A processor takes messages from a queue, changes them, and publishes the results. Its counts start again when it moves to another node.</p>
-    <div class="bar"><${DialogButton} label="Set a processor" fields=${fields()} submitLabel="Set" action=${setProcessor} /></div>
+    <div class="bar"><${DialogButton} label="Set a processor" fields=${fields()} submitLabel="Set" action=${addProcessor} /></div>
     <${Loaded} response=${processors}>${(rows) =>
       rows.length
         ? html`<${Table} label="Processors" columns=${visibleColumns(columns, vhosts)} rows=${rows} keyOf=${(processor) => encodePath(processor.vhost, processor.name)} />`

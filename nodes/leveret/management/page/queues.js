@@ -2,12 +2,15 @@
 
 import { html, useEffect, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
+import { create, createIfMissing, trimName } from "./changes.js";
 import { Sparkline } from "./charts.js";
+import { useListQuery } from "./lists.js";
 import { recordSample, useLive } from "./live.js";
 import {
   Badge,
   DialogButton,
   Empty,
+  ErrorMessage,
   Filter,
   Link,
   Loaded,
@@ -17,6 +20,7 @@ import {
   withNames,
 } from "./components.js";
 import { formatDuration, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
+import { queueKey, SelectedQueues } from "./selected-queues.js";
 import { toText } from "./values.js";
 
 /** Return a function that looks up the value of a setting that a queue obeys. */
@@ -199,7 +203,12 @@ export function Queues({ query }) {
     system: system === "1",
   });
   const [queues] = useLive(`/queues${vhost && encodePath(vhost)}?${params}`);
+  useListQuery("queues", query, queues);
   const vhosts = useVhosts();
+  const selection = useSelection(queues.data?.items ?? [], [name, vhost, system, page]);
+  const [nameColumn, ...otherColumns] = visibleColumns(COLUMNS, vhosts);
+  const renderName = (queue) => [selection.checkbox(queue), " ", nameColumn.render(queue)];
+  const columns = [{ ...nameColumn, render: renderName }, ...otherColumns];
   const navigate = (changes) => {
     location.hash = pageUrl(["queues"], { name, vhost, sort, down, system, ...changes });
   };
@@ -209,11 +218,13 @@ export function Queues({ query }) {
       ${vhosts.length > 1 && vhostFilter(vhosts, vhost, (selected) => navigate({ vhost: selected }))}
       <label class="switch" title="The queues in which tasks and workflows keep histories, timers, results and locks">
         <input type="checkbox" checked=${system === "1"} onChange=${(event) => navigate({ system: event.target.checked ? "1" : "" })} /> Show system queues</label>
-      <${AddQueue} vhosts=${vhosts} />
+      <${AddQueue} vhosts=${vhosts} filtered=${vhost} />
     </div>
+    ${selection.controls}
+    <${ErrorMessage} error=${selection.error} />
     <${Loaded} response=${queues}>${(data) =>
       data.items.length
-        ? html`<${Table} label="Queues" columns=${visibleColumns(COLUMNS, vhosts)} rows=${data.items} keyOf=${(queue) => encodePath(queue.vhost, queue.name)}
+        ? html`<${Table} label="Queues" columns=${columns} rows=${data.items} keyOf=${queueKey}
               sort=${sort || "name"} isDescending=${down === "1"} onSort=${(field, isDescending) => navigate({ sort: field, down: isDescending ? "1" : "" })} />
             <${Pagination} result=${data} onPage=${(pageNumber) => navigate({ page: pageNumber })} />`
         : html`<${Empty}>${
@@ -221,6 +232,35 @@ export function Queues({ query }) {
               ? html`<p>No queue has “${name}” in its name. <a href=${pageUrl(["queues"])}>Show all queues</a></p>`
               : html`<p>There are no queues yet. Add one above, or let a program declare it.</p>`
           }</${Empty}>`}</${Loaded}>`;
+}
+
+/** Let the user select some of the listed queues. A change of `filters` clears the selection. */
+function useSelection(listed, filters) {
+  const [keys, setKeys] = useState([]);
+  const [error, setError] = useState(null);
+  useEffect(() => {
+    setKeys([]);
+    setError(null);
+  }, filters);
+  // Only its own connection can use an exclusive queue.
+  const selectable = listed.filter((queue) => !queue.exclusive);
+  const selected = selectable.filter((queue) => keys.includes(queueKey(queue)));
+  const select = (queues, isSelected) => {
+    const changed = queues.map(queueKey);
+    setKeys((old) => old.filter((key) => !changed.includes(key)).concat(isSelected ? changed : []));
+  };
+  const onDone = (done, failure) => {
+    select(done, false);
+    setError(failure ? new Error(failure) : null);
+  };
+  const checkbox = (queue) => html`<input type="checkbox" aria-label=${`Select ${queue.name}`}
+    disabled=${queue.exclusive} checked=${selected.includes(queue)}
+    onChange=${(event) => select([queue], event.target.checked)} />`;
+  const controls = html`<div class="bar"><label class="switch">
+      <input type="checkbox" checked=${selected.length === selectable.length}
+        onChange=${(event) => select(selectable, event.target.checked)} /> Select all shown</label>
+    <${SelectedQueues} queues=${selected} onDone=${onDone} /></div>`;
+  return { checkbox, controls: selectable.length > 0 && controls, error };
 }
 
 /** Return the names of the virtual hosts that the user can see. */
@@ -249,7 +289,7 @@ export const vhostFilter = (vhosts, vhost, onChange) => html`<label class="filte
   </select></label>`;
 
 /** Return a list with the form field for the virtual host, or an empty list if there is only one. */
-export const vhostField = (vhosts) =>
+export const vhostField = (vhosts, value) =>
   vhosts.length > 1
     ? [
         {
@@ -257,17 +297,23 @@ export const vhostField = (vhosts) =>
           label: "Virtual host",
           type: "select",
           options: vhosts.map((name) => [name, name]),
+          value,
         },
       ]
     : [];
 
-async function ensureQueue(vhost, name) {
+/** Give a new queue its dead-letter queue, or else delete it again. Return a remark on it. */
+async function ensureDeadLetterQueue(vhost, name, newQueuePath) {
   const apiPath = `/queues${encodePath(vhost, name)}`;
   try {
-    await get(apiPath);
+    if (await createIfMissing(apiPath, { durable: true })) return "";
+    return (await get(apiPath)).durable ? "" : withNames` ${name} will not survive a restart.`;
   } catch (error) {
-    if (error.status !== 404) throw error;
-    await request("PUT", apiPath, {});
+    const outcome = await request("DELETE", `${newQueuePath}?if-empty=true&if-unused=true`).then(
+      () => "Nothing was added, because the dead-letter queue was refused.",
+      () => "The queue was added, but its dead-letter queue was not.",
+    );
+    throw new Error(`${outcome} ${error.message}`, { cause: error });
   }
 }
 
@@ -318,39 +364,44 @@ const STREAM_FIELDS = [
   },
 ];
 
-function AddQueue({ vhosts }) {
+function AddQueue({ vhosts, filtered }) {
   const fields = ({ type }) => [
     { name: "name", label: "Name", isRequired: true },
-    ...vhostField(vhosts),
+    ...vhostField(vhosts, filtered),
     { name: "type", label: "Type", type: "select", options: TYPES, value: "" },
     ...(type === "stream" ? STREAM_FIELDS : QUEUE_FIELDS),
   ];
   const run = async ({
-    name,
-    vhost = vhosts[0] ?? "/",
+    name: typedName,
+    vhost = filtered || (vhosts[0] ?? "/"),
     type,
     durable,
-    dead: deadLetterQueue,
+    dead = "",
     age,
     unit,
     ...limits
   }) => {
+    const name = trimName(typedName);
+    const deadLetterQueue = dead.trim();
+    if (deadLetterQueue === name) throw new Error("A queue cannot be its own dead-letter queue.");
     const filledIn = Object.entries(limits).filter(([, value]) => value !== "");
     const options = Object.fromEntries(filledIn.map(([key, value]) => [key, Number(value)]));
     if (type) options["x-queue-type"] = type;
     if (age) options["x-max-age"] = `${age}${unit}`;
     if (deadLetterQueue) {
-      await ensureQueue(vhost, deadLetterQueue);
       // The default exchange routes to every queue by its name.
       options["x-dead-letter-exchange"] = "";
       options["x-dead-letter-routing-key"] = deadLetterQueue;
     }
-    await request("PUT", `/queues${encodePath(vhost, name)}`, {
+    const apiPath = `/queues${encodePath(vhost, name)}`;
+    await create(`The queue “${name}”`, apiPath, {
       durable: type === "stream" || durable === "on",
       arguments: options,
     });
+    const remark =
+      deadLetterQueue && (await ensureDeadLetterQueue(vhost, deadLetterQueue, apiPath));
     location.hash = pageUrl(["queues", vhost, name]);
-    return withNames`Queue ${name} was added.`;
+    return [withNames`Queue ${name} was added.`, remark];
   };
   return html`<${DialogButton} label="Add a queue" fields=${fields} submitLabel="Add" action=${run} />`;
 }

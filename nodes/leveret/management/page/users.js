@@ -2,6 +2,7 @@
 
 import { html, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
+import { checkUnchanged, create, trimName } from "./changes.js";
 import { useLive } from "./live.js";
 import {
   Badge,
@@ -15,6 +16,7 @@ import {
   Table,
   withNames,
 } from "./components.js";
+import { Permissions, TopicPermissions } from "./permissions.js";
 import { useVhosts, vhostField } from "./queues.js";
 import { pluralize } from "./format.js";
 import { formatLimits, LimitsDialog } from "./vhosts.js";
@@ -26,9 +28,6 @@ const TAGS = [
   ["monitoring", "monitoring: can see all nodes and connections"],
   ["administrator", "administrator: can do everything"],
 ];
-const MATCH_ALL = ".*";
-const PATTERN_HINT =
-  "A regular expression for names: .* allows all, ^orders those that begin with “orders”, and an empty one none";
 
 export function Users() {
   const [users, permissions] = useLive("/users?columns=name,tags", "/permissions");
@@ -45,8 +44,9 @@ export function Users() {
       render: (row) => vhostsOf(row.name).join(", ") || html`<span class="quiet">none yet</span>`,
     },
   ];
-  const add = async ({ name, password, tags }) => {
-    await request("PUT", `/users${encodePath(name)}`, { password, tags });
+  const add = async ({ name: typedName, password, tags }) => {
+    const name = trimName(typedName);
+    await create(`The user “${name}”`, `/users${encodePath(name)}`, { password, tags });
     location.hash = pageUrl(["users", name]);
     return withNames`User ${name} was added. Now allow a virtual host.`;
   };
@@ -62,9 +62,10 @@ export function Users() {
 
 export function User({ names: [, name], user: currentUser }) {
   const limitsPath = `/user-limits${encodePath(name)}`;
-  const [user, permissions, userLimits] = useLive(
+  const [user, permissions, topicPermissions, userLimits] = useLive(
     `/users${encodePath(name)}`,
     `/users${encodePath(name)}/permissions`,
+    `/users${encodePath(name)}/topic-permissions`,
     limitsPath,
   );
   const limits = userLimits.data?.[0]?.value ?? {};
@@ -77,10 +78,8 @@ export function User({ names: [, name], user: currentUser }) {
       <p>${details.tags.map((tag) => html`<${Badge} key=${tag}>${tag}</${Badge}>`)}</p>
       <${UserActions} user=${details} isCurrentUser=${currentUser.name === name} permissionCount=${rows.length} />
     `}</${Loaded}>
-    <section><h2>Permissions</h2>
-      <${Loaded} response=${permissions}>${() => html`<${Permissions} rows=${rows} />`}</${Loaded}>
-      <${SetPermission} name=${name} />
-    </section>
+    <${Permissions} user=${name} response=${permissions} />
+    <${TopicPermissions} user=${name} response=${topicPermissions} />
     <section><h2>Limits</h2><p>${Object.keys(limits).length ? `At most ${formatLimits(limits)} at the same time.` : html`<span class="quiet">None.</span>`}</p>
       <${LimitsDialog} owner=${name} apiPath=${limitsPath} names=${["max-connections", "max-channels"]} limits=${limits} /></section>
     <${PermissionTester} name=${name} />`;
@@ -89,7 +88,10 @@ export function User({ names: [, name], user: currentUser }) {
 function UserActions({ user, isCurrentUser, permissionCount }) {
   const apiPath = `/users${encodePath(user.name)}`;
   const change = async ({ password, tags }) => {
-    const { password_hash, hashing_algorithm } = await get(apiPath);
+    if (isCurrentUser && !tags.split(",").includes("administrator"))
+      throw new Error("You would lock yourself out. Another administrator can change your tag.");
+    const { password_hash, hashing_algorithm, ...current } = await get(apiPath);
+    checkUnchanged({ tags: user.tags }, current);
     await request(
       "PUT",
       apiPath,
@@ -124,30 +126,6 @@ function UserActions({ user, isCurrentUser, permissionCount }) {
       text=${`The user will be deleted permanently, with ${pluralize(permissionCount, "permission")}. Programs that use this name cannot log in any more.`} />`
     }
   </div>`;
-}
-
-function Permissions({ rows }) {
-  if (!rows.length)
-    return html`<p class="quiet">This user cannot use any virtual host yet. Allow one below.</p>`;
-  const clear = (permission) => async () => {
-    await request("DELETE", `/permissions${encodePath(permission.vhost, permission.user)}`);
-    return withNames`${permission.user} cannot use ${permission.vhost} any more.`;
-  };
-  const pattern = (text) => (text === "" ? html`<span class="quiet">nothing</span>` : text);
-  const columns = [
-    { name: "Virtual host", render: (permission) => permission.vhost },
-    { name: "Add and delete", render: (permission) => pattern(permission.configure) },
-    { name: "Publish", render: (permission) => pattern(permission.write) },
-    { name: "Consume", render: (permission) => pattern(permission.read) },
-    {
-      name: "Actions",
-      render: (
-        permission,
-      ) => html`<${DialogButton} label="Remove" ariaLabel=${`Remove the permission for ${permission.vhost}`} title="Remove this permission?" submitLabel="Remove it" isDangerous action=${clear(permission)}
-        text=${withNames`${permission.user} will not be able to use the virtual host ${permission.vhost}.`} />`,
-    },
-  ];
-  return html`<${Table} label="Permissions" columns=${columns} rows=${rows} keyOf=${(permission) => permission.vhost} />`;
 }
 
 const OPERATIONS = [
@@ -192,24 +170,4 @@ function PermissionTester({ name }) {
     <${Form} fields=${fields} submitLabel="Test" action=${run}><p class="quiet">Choose an action to see whether <${Name} value=${name} /> may do it. This changes nothing.</p></${Form}>
     ${result && html`<p class="route" role="status"><strong>${result.is_allowed ? "Yes" : "No"}</strong>: ${result.reason}.</p>`}
   </section>`;
-}
-
-function SetPermission({ name }) {
-  const vhosts = useVhosts();
-  const run = async ({ vhost, ...patterns }) => {
-    await request("PUT", `/permissions${encodePath(vhost, name)}`, patterns);
-    return withNames`${name} can use ${vhost} now.`;
-  };
-  const fields = [
-    {
-      name: "vhost",
-      label: "Virtual host",
-      type: "select",
-      options: vhosts.map((vhost) => [vhost, vhost]),
-    },
-    { name: "configure", label: "Can add and delete", value: MATCH_ALL, hint: PATTERN_HINT },
-    { name: "write", label: "Can publish to", value: MATCH_ALL },
-    { name: "read", label: "Can consume from", value: MATCH_ALL },
-  ];
-  return html`<div class="buttons"><${DialogButton} label="Allow a virtual host" title=${withNames`What can ${name} do?`} fields=${fields} submitLabel="Allow" action=${run} /></div>`;
 }

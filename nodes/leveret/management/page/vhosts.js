@@ -2,6 +2,7 @@
 
 import { html } from "./html.js";
 import { encodePath, request } from "./api.js";
+import { create, trimName } from "./changes.js";
 import { useLive } from "./live.js";
 import { DialogButton, Loaded, Table, withNames } from "./components.js";
 import { formatNumber, pluralize } from "./format.js";
@@ -50,8 +51,9 @@ function DeleteVhost({ vhost }) {
 export function VirtualHosts() {
   const [vhosts, vhostLimits] = useLive("/vhosts", "/vhost-limits");
   const limitsOf = (name) => vhostLimits.data?.find((vhost) => vhost.vhost === name)?.value ?? {};
-  const add = async ({ name, description }) => {
-    await request("PUT", `/vhosts${encodePath(name)}`, { description });
+  const add = async ({ name: typedName, description }) => {
+    const name = trimName(typedName);
+    await create(`The virtual host “${name}”`, `/vhosts${encodePath(name)}`, { description });
     return withNames`Virtual host ${name} was added, and you can use it.`;
   };
   const fields = [

@@ -61,6 +61,11 @@ class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
     refused: list[str]
 
 
+class _UploadOptions(msgspec.Struct):
+    report: bool = False
+    preview: bool = False
+
+
 @operation(access=ADMINISTRATOR, http_equivalent="GET /api/definitions")
 async def export_definitions(context: NodeContext, vhost: str | None = None) -> dict[str, object]:
     """Save users, queues and all other definitions to FILE.
@@ -141,12 +146,16 @@ async def import_definitions(context: NodeContext, definitions: Definitions) -> 
     "administrator POST /api/definitions/{vhost}",
     "administrator POST /api/all-configuration",
 )
-async def upload_definitions(call: ApiCall, vhost: str | None = None) -> None:
+async def upload_definitions(call: ApiCall, vhost: str | None = None) -> JsonObject | None:
     """Import definitions. The import deletes nothing.
 
     Send the file as the body, or in a form: `curl -F file=@definitions.json`. Your user
     gets all permissions in each new virtual host, unless the file gives it others.
+
+    With `?report=true`, the response lists what was `left_out` and `refused`. With
+    `?preview=true`, nothing changes, and it has the supported `definitions` and what is `left_out`.
     """
+    options = call.parse_query(_UploadOptions)
     data = await read_body(call.request)
     kind = call.request.headers.get("content-type", "")
     if kind.lower().startswith("multipart/form-data"):
@@ -158,6 +167,10 @@ async def upload_definitions(call: ApiCall, vhost: str | None = None) -> None:
         )
     except DefinitionsError as error:
         raise bad_request(str(error)) from None
+    if options.preview:
+        call.is_change = False
+        supported = await call.context.in_thread(partial(msgspec.to_builtins, definitions))
+        return {"definitions": supported, "left_out": left_out}
     if left_out:
         log.warning(
             "some uploaded definitions were not imported, because Leveret does not support them",
@@ -175,8 +188,11 @@ async def upload_definitions(call: ApiCall, vhost: str | None = None) -> None:
         for name in [one.name for one in batch.get("vhosts", ()) if one.name in new_vhosts]:
             if call.context.catalog.model.vhost(name) is not None:
                 await grant_creator_permissions(call, name)
+    if options.report:
+        return {"left_out": left_out, "refused": refused}
     if refused:
         raise bad_request("; ".join(truncate_list(refused)))
+    return None
 
 
 def _extract_uploaded_file(content_type: str, data: bytes) -> bytes:

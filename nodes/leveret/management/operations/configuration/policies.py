@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
 from operator import attrgetter
 from typing import Annotated, Any, Final, cast, get_args
@@ -66,13 +67,15 @@ class PolicyPreview(msgspec.Struct, frozen=True, kw_only=True):
     """How many queues and exchanges a policy would apply to.
 
     `others` counts the objects for which another policy would win. `names` lists the first matching
-    names; a queue and an exchange may share one.
+    names; a queue and an exchange may share one. `displaced` names the policies that apply to
+    these objects without this one, each with its number of objects.
     """
 
     queues: int
     exchanges: int
     others: int
     names: list[str]
+    displaced: dict[str, int]
 
 
 async def _check_pattern_cost(model: CatalogModel, vhost: str, pattern_text: str) -> None:
@@ -158,6 +161,13 @@ async def preview_policy(
     def name_and_policy(entity: Queue | Exchange) -> tuple[str, Policy | None]:
         return entity.name, effective_policy(entity)
 
+    policy_without = context.services.policies.preview_removal(policy)
+
+    def displaced_policy(entity: Queue | Exchange) -> Policy | None:
+        return policy_without(entity) if effective_policy(entity) == policy else None
+
+    entities: list[Queue | Exchange] = [*model.queues(vhost), *model.exchanges(vhost)]
+    displaced = await map_cooperatively(entities, displaced_policy)
     queues = await map_cooperatively(model.queues(vhost), name_and_policy)
     exchanges = await map_cooperatively(model.exchanges(vhost), name_and_policy)
     names = sorted({known for known, winner in (*queues, *exchanges) if winner == policy})
@@ -166,6 +176,7 @@ async def preview_policy(
         exchanges=sum(winner == policy for _, winner in exchanges),
         others=sum(winner not in (None, policy) for _, winner in (*queues, *exchanges)),
         names=names[:PREVIEW_NAMES_MAX],
+        displaced=dict(Counter(one.name for one in displaced if one is not None)),
     )
 
 
