@@ -6,14 +6,16 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-STAGES = "not-slow check slow site quick-oldest client-oldest hooks-newest"
+STAGES = (
+    "not-slow check interpreted slow interpreted-slow site quick-oldest client-oldest hooks-newest"
+)
 # These recipes replace those of the real stages.
 MAKEFILE = f"""\
 override NODE :=
 NEWEST_PYTHON := {sys.executable}
 include {ROOT}/Makefile
 BIN := {Path(sys.executable).parent}
-$(VENV)/.installed $(CLIENTS) lint .venv-site/.installed: ;
+$(VENV)/.installed $(CLIENTS) $(PAGE_TOOLS) lint .venv-site/.installed: ;
 $(VENV)/oldest/.installed $(VENV)/oldest-client/.installed: ;
 {STAGES}:
 \t@echo '<testcase/>' > $(subst --junitxml=,,$(REPORT))
@@ -37,4 +39,4 @@ def test_ci_goes_on_after_a_failure_and_counts_each_stage_once(tmp_path: Path) -
     summary = done.stdout.rpartition("] done\n")[2]
     assert done.returncode != 0
     assert set(re.findall(r"(\S+) +\d+ s real", summary)) == {"test", "test-slow", *STAGES.split()}
-    assert summary.endswith("`make check` above\n7 passed, 1 failed, 0 skipped\n")
+    assert summary.endswith("`make check` above\n9 passed, 1 failed, 0 skipped\n")

@@ -272,7 +272,7 @@ async def test_a_node_survives_the_cancel_of_a_run_with_a_malformed_record(
         pass
 
     headers = {"place": "caf\udce9", "step": "task", "reason": "cancellable", "epoch": "0.0"}
-    malformed = Properties(type="sent", headers=headers)
+    malformed = Properties(type="begun", headers=headers)
     async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:
         app.conf.broker_url = here.cluster.url
         async with app.open():

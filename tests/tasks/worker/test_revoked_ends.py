@@ -3,7 +3,7 @@
 import asyncio
 import json
 import threading
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from uuid import UUID
 
 import pytest
@@ -323,6 +323,7 @@ def test_a_group_revokes_its_members_before_it_looks_for_their_descendants(app, 
         return TaskMeta(id_, "SUCCESS", children=children)
 
     monkeypatch.setattr(app._results, "look_up", look_up)
+    monkeypatch.setattr(app._results, "joint_poll", lambda _: nullcontext())
     monkeypatch.setattr(app.control, "revoke", lambda ids, **_: requests.append(ids))
     app.GroupResult("group", [app.AsyncResult("first"), app.AsyncResult("second")]).revoke()
 
