@@ -175,7 +175,7 @@ async def test_runs_are_chosen_by_workflow_error_and_time():
 async def test_a_run_that_has_cleaned_up_is_retried_only_on_request():
     async with outage_of("refund") as outage:
         outage.is_down = False
-        assert "--after-clean-up" in (await outage.post(f"{BATCHES}/retry"))["skipped"]
+        assert "--after-clean-up" in (await outage.post(f"{BATCHES}/retry"))["remedy"]
         assert ["$", "refund"] == outage.done
         await outage.post(f"{BATCHES}/retry", after_clean_up=True)
         assert [] == await outage.unfinished()
@@ -185,7 +185,7 @@ async def test_a_run_that_has_cleaned_up_is_retried_only_on_request():
 async def test_the_clean_up_of_a_cancelled_child_counts_for_its_parent(shape, runs):
     async with outage_of(shape) as outage:
         outage.is_down = False
-        assert "--after-clean-up" in (await outage.post(f"{BATCHES}/retry"))["skipped"]
+        assert "--after-clean-up" in (await outage.post(f"{BATCHES}/retry"))["remedy"]
         await outage.post(f"{BATCHES}/retry", after_clean_up=True)
         assert [] == await outage.unfinished()
 

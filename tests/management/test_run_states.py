@@ -73,7 +73,7 @@ async def test_answers_do_not_count_as_finished_tasks() -> None:
         await run.update_async("approved")
         await shop.order.run("7")
         listing = await here.api.get("/api/tasks/%2F")
-    assert ({"SUCCESS": 1}, 1) == (listing["states"], listing["found"])
+    assert ({}, 0) == (listing["states"], listing["found"])
 
 
 @pytest.mark.parametrize("through", ["python", "http"])

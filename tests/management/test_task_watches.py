@@ -44,7 +44,7 @@ async def test_long_tracebacks_hide_no_task_and_are_kept_by_their_ends(autojump_
         seen = await api.get(PLACE)
 
     assert {"FAILURE": 23, "PROGRESS": 1} == seen["states"]
-    assert {"a fox"} == {task["traceback"][-5:] for task in seen["tasks"]}
+    assert {"a fox"} == {task["traceback"][-5:] for task in seen["tasks"] if task["is_over"]}
     assert len(json.dumps(seen)) < 24 * 10_000
 
 

@@ -26,23 +26,25 @@ class Selection:
         self.count = 0
         self.calls: list[dict[str, Any]] = []
         self.skipped: list[str] = []
-        """The reasons for which `apply` has left items as they are."""
+        """The reasons for which items weren't counted, or `apply` has left them as they are."""
         self.warning = ""
         self._starts: dict[Request, str] = {}
         groups: dict[tuple[str, ...], dict[str, Any]] = {}
         for request in requests:
             for reply in _replies(request, "", action="count"):
                 self.count += reply["matched"]
+                self._note_skipped(reply)
                 self.calls += reply.get("calls", ())
                 if reply["matched"]:
                     self._starts[request] = reply["start"]
                 for group in reply.get("groups", ()):
-                    key = group["queue"], group["task"], group["error"]
+                    key = group["queue"], group["task"], group["error"], group.get("reason", "")
                     if earlier := groups.get(key):
                         group["count"] += earlier["count"]
                         group["first_ms"] = earlier["first_ms"]
                     groups[key] = group
         self.groups = sorted(groups.values(), key=lambda group: -group["count"])
+        self._not_counted = tuple(self.skipped)
 
     def apply(
         self, action: str, rate: int, on_batch: Callable[[int], object], **options: object
@@ -55,19 +57,23 @@ class Selection:
             raise ValueError(f"rate must be at least 1 per second, not {rate}")
         done = 0
         limit = min(int(rate), BATCH_MAX)
-        self.skipped = []
+        self.skipped = list(self._not_counted)
         for request, start in self._starts.items():
             began_s = time.monotonic()
             for reply in _replies(request, start, action=action, limit=limit, **options):
                 done += reply["changed"]
                 self.warning = reply.get("warning") or self.warning
-                if reply.get("skipped") and reply["skipped"] not in self.skipped:
-                    self.skipped.append(reply["skipped"])
+                self._note_skipped(reply)
                 on_batch(reply["changed"])
                 if done < self.count:
                     time.sleep(max(began_s + reply["changed"] / rate - time.monotonic(), 0))
                 began_s = time.monotonic()
         return done
+
+    def _note_skipped(self, reply: Mapping[str, Any]) -> None:
+        text = f"{reply.get('skipped', '')} {reply.get('remedy', '')}".strip()
+        if text and text not in self.skipped:
+            self.skipped.append(text)
 
 
 def _replies(

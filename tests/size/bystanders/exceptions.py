@@ -30,6 +30,8 @@ EXCEPTIONS: list[tuple[Rule, str, str]] = [
         "An export has the hashes of passwords, so the audit trail records it.",
     ),
     ("writes", "GET /api/task(s|-queues)/{vhost}", "A temporary queue gets the workers' events."),
+    ("writes", "GET /api/tasks/{vhost}/{id}", "It asks the workers, through a temporary queue."),
+    ("grows", "GET /api/tasks/{vhost}/{id}", "It searches the task queues of a virtual host."),
     ("writes", "POST /api/workflow-runs/.*/query", "A query is a message to a worker."),
     (
         "grows",

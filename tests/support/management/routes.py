@@ -218,6 +218,7 @@ viewers         200 GET    /api/task-queues/{vhost}
 members         200 GET    /api/tasks/{vhost}
 members         200 POST   /api/tasks/{vhost}
 members         400 POST   /api/tasks/{vhost}/events
+viewers         200 GET    /api/tasks/{vhost}/{id}
 members         204 POST   /api/tasks/{vhost}/{id}/revoke
 
 viewers         200 GET    /api/failed-calls/{vhost}

@@ -10,7 +10,7 @@ import json
 import math
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -18,17 +18,21 @@ from typing import Any, Final, NamedTuple, cast
 
 import trio
 
+from leveret.actors import paced
 from leveret.amqp.delivery import Record
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import DirectChannel
+from leveret.management.operations.rows import JsonObject, pick_fields
 from leveret.task_protocol import states
 from leveret.task_protocol.events import State, Task, Worker
+from leveret.task_protocol.histories.names import QUEUE_PREFIX
 from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import (
     NOT_A_TASK_HEADER,
     RUNTIME_HEADER,
+    STATE_HEADER,
     TASK_NAME_HEADER,
     TIMESTAMP_HEADER,
     WORKER_HEADER,
@@ -158,6 +162,7 @@ class ResultScan:
         self._next_offset = 0
         self._ends: OrderedDict[str, _End] = OrderedDict()
         self._lock = trio.Lock()
+        self._workflows: Collection[str] = ()
 
     def is_outdated(self, removed_count: int, stored_count: int) -> bool:
         """Return whether the scan has counted too many results that no longer exist."""
@@ -169,6 +174,7 @@ class ResultScan:
         with trio.move_on_after(SCAN_TIME_S):
             async with self._lock:
                 self.is_complete = False
+                self._workflows = await workflow_names(context, stream.vhost)
                 await read_stream(context, channel, stream, self._next_offset, self._add)
                 self.is_complete = True
         self._decode_matches()
@@ -183,6 +189,8 @@ class ResultScan:
         if (summary := summarize(record.header)) is None:
             return
         id_, state, name, runtime_s = summary
+        if name in self._workflows:
+            return
         end = self._ends.get(id_)
         if not record.body_size:  # a marker or a tombstone
             if end is not None and DELETE_HEADER in headers_of(record):
@@ -244,6 +252,42 @@ class ResultScan:
             self.totals[end.name].by_state[end.report.state] -= 1
             if not self.totals[end.name].by_state.total():
                 del self.totals[end.name]
+
+
+async def workflow_names(context: NodeContext, vhost: str) -> set[str]:
+    """Return the names under which runs store results. Only its history has a run's state."""
+    services = context.services
+    return {
+        queue.name.removeprefix(QUEUE_PREFIX)
+        async for queue in paced(list(services.queues_without_histories.values()))
+        if queue.vhost == vhost and services.system_queues.get(queue.uid) == "timers"
+    }
+
+
+def decode_task(id_: str, record: Record) -> Task | None:
+    """Return a task as one stored state describes it."""
+    headers = headers_of(record)
+    meta = _decode_record(record) or TaskMeta(id_, str(headers.get(STATE_HEADER, states.PENDING)))
+    return add_result(State(), meta, headers)
+
+
+def task_json(task: Task, state: str) -> JsonObject:
+    """Describe a task in this state, without what is left from its earlier attempts."""
+    has_error = state in states.EXCEPTION_STATES
+    has_worker = task.worker is not None and state != states.PENDING
+    return {
+        "id": task.uuid,
+        "name": task.name,
+        "state": state,
+        "is_over": state in states.READY_STATES,
+        "at_ms": int(task.timestamp * 1000) if math.isfinite(task.timestamp) else 0,
+        "worker": task.worker.hostname if task.worker and has_worker else None,
+        **pick_fields(task, "args", "kwargs", "retries", "eta", "progress"),
+        "runtime": task.runtime if state == task.state else None,
+        "result": task.result if state == states.SUCCESS else None,
+        "exception": task.exception if has_error else None,
+        "traceback": task.traceback if has_error else None,
+    }
 
 
 def _decode_record(record: Record) -> TaskMeta | None:

@@ -82,6 +82,8 @@ class Route:
         self.body_bytes_max = body_bytes_max
         self._description = description
         self._has_body = self.endpoints[0].startswith(("POST", "PUT"))
+        self._nullable: set[str] = set()
+        """The fields in which `null` is a value."""
 
     async def handle(self, call: ApiCall) -> object:
         """Parse the request's arguments, call the handler, and return its reply."""
@@ -92,7 +94,7 @@ class Route:
         }
         if self._arguments_type.__struct_fields__:
             parsed = (
-                await call.parse_body(self._arguments_type, self.body_bytes_max)
+                await call.parse_body(self._arguments_type, self.body_bytes_max, self._nullable)
                 if self._has_body
                 else call.parse_query(self._arguments_type)
             )
@@ -170,7 +172,10 @@ class OperationRoute(Route):
             operation=operation,
             fixed_arguments=variant.fixed_arguments,
         )
-        if any(one.annotation is JsonText for one in operation.parameters.values()):
+        self._nullable = {
+            name for name, one in operation.parameters.items() if one.annotation is JsonText
+        }
+        if self._nullable:
             self.body_bytes_max = BODY_BYTES_MAX  # such an argument becomes part of a message
         self._operation = operation
         self.tagged_endpoint = endpoint
@@ -196,10 +201,10 @@ class OperationRoute(Route):
 
     async def _invoke(self, call: ApiCall, **arguments: object) -> object:
         for name, value in arguments.items():
-            if (
-                self._operation.parameters[name].annotation in _JSON_BODY_TYPES
-                and value is not None
-            ):
+            is_json = self._operation.parameters[name].annotation in _JSON_BODY_TYPES
+            if value is msgspec.UNSET:
+                arguments[name] = None
+            elif is_json and (value is not None or name in self._nullable):
                 arguments[name] = msgspec.json.encode(value).decode()
         reply = await call.invoke(self._operation, **arguments, **self._fixed_arguments)
         if call.request.method == "DELETE":
@@ -224,7 +229,10 @@ class OperationRoute(Route):
             *(name for one in variants for name in one.fixed_arguments),
         }
         return {
-            name: one.replace(annotation=_JSON_BODY_TYPES.get(one.annotation, one.annotation))
+            name: one.replace(
+                annotation=_JSON_BODY_TYPES.get(one.annotation, one.annotation),
+                default=msgspec.UNSET if name in self._nullable else one.default,
+            )
             for name, one in self._operation.parameters.items()
             if name in own or name not in known
         }

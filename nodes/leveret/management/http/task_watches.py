@@ -12,7 +12,7 @@ import json
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -48,6 +48,7 @@ from .result_scans import (
     decode_result,
     short_repr,
     truncate_event,
+    workflow_names,
 )
 
 log = logging.getLogger(__name__)
@@ -71,8 +72,13 @@ RESULTS_PER_REQUEST_MAX: Final = 300
 `ResultScan` sees the oldest."""
 PEEK_BATCH_SIZE: Final = 100
 INSPECT_COMMANDS: Final = ("active", "reserved", "scheduled", "active_queues")
+REPEATED_COMMANDS: Final = ("active", "active_queues")
+"""Their replies are short, and the queues know which other calls a worker has."""
 INSPECT_TIMEOUT_S: Final = 0.5
-"""The timeout for workers to report their current tasks when a `TaskWatch` starts."""
+"""The timeout for workers to report their current tasks."""
+INSPECT_INTERVAL_S: Final = 2.0
+STOP_REQUEST: Final = "ABORTED"
+"""The pseudo-state that asks a task or a workflow's step to stop. It doesn't say that one runs."""
 SCANS_MAX: Final = 2 * WATCHES_MAX
 """How many scans a node keeps, so that going back to the page or to a filter is quick."""
 
@@ -92,6 +98,10 @@ class TaskWatch:
         """The queues that workers consume from."""
         self.task_queues: list[str] = []
         """The queues that were seen to hold tasks, so that a row stays when its queue is empty."""
+        self.running_ids: set[str] = set()
+        """The calls that workers were running when they were last asked."""
+        self._idle_ids: set[str] = set()
+        """The unfinished calls whose own workers then didn't name them."""
         self.is_ready = trio.Event()
         self._idle_deadline_s = 0.0
         self._cancel_scope = trio.CancelScope()
@@ -119,7 +129,7 @@ class TaskWatch:
                     ) as channel:
                         self._cancel_scope = trio.CancelScope(deadline=self._idle_deadline_s)
                         with self._cancel_scope:
-                            await self._consume_events(channel)
+                            await self._follow_workers(call, channel)
                 except OperationError as error:
                     self.events_error = error
                 except Exception:
@@ -130,20 +140,65 @@ class TaskWatch:
             self.is_ready.set()
             await trio.sleep(RETRY_DELAY_S)
 
-    async def _consume_events(self, channel: DirectChannel) -> None:
+    def has_left_worker(self, id_: str) -> bool:
+        """Return whether a call seems unfinished, although its worker no longer runs it."""
+        task = self.state.tasks.get(id_)
+        return id_ in self._idle_ids and task is not None and not task.ready
+
+    async def _follow_workers(self, call: ApiCall, channel: DirectChannel) -> None:
         name = monitor_queue_name()
         arguments = {"x-max-length": EVENT_MESSAGES_PER_S, **system_mark("control")}
         await channel.declare_queue(name, arguments, exclusive=True, auto_delete=True)
         await channel.bind(EXCHANGE, "queue", name, "#")
         self.events_error = None
-        for command, replies in (await _inspect_workers(channel)).items():
-            for worker, reply in replies.items():
-                if isinstance(reply, list):
-                    running = {"active": len(reply)} if command == "active" else {}
-                    self.state.event({"type": "worker-heartbeat", "hostname": worker, **running})
-                    for one in reply:
-                        self._add_inspect_item(worker, command, one)
-        self.is_ready.set()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._ask_workers, call, channel.channel.vhost)
+            try:
+                await self._consume_events(channel, name)
+            except Exception as error:  # noqa: BLE001 - raised below, outside an exception group
+                failure = error
+                nursery.cancel_scope.cancel()
+        raise failure
+
+    async def _ask_workers(self, call: ApiCall, vhost: str) -> None:
+        """Keep asking the workers what they run, because without `-E` they don't say."""
+        context = call.context
+        user = call.principal.subject
+        while True:
+            if context.catalog.model.exchange(vhost, REQUEST_EXCHANGE) is not None:
+                try:
+                    async with direct_channel(context, vhost, user, within_s=math.inf) as channel:
+                        tickets = await _listen_for_replies(channel)
+                        commands: Collection[str] = INSPECT_COMMANDS
+                        while True:
+                            self._add_replies(await _inspect_workers(channel, tickets, commands))
+                            self.events_error = None
+                            self.is_ready.set()
+                            commands = REPEATED_COMMANDS
+                            await trio.sleep(INSPECT_INTERVAL_S)
+                except OperationError as error:
+                    self.events_error = error
+            self.is_ready.set()
+            await trio.sleep(RETRY_DELAY_S)
+
+    def _add_replies(self, replies: dict[str, dict[str, list[Any]]]) -> None:
+        self.running_ids = set()
+        for command, by_worker in replies.items():
+            for worker, reply in by_worker.items():
+                running = {"active": len(reply)} if command == "active" else {}
+                self.state.event({"type": "worker-heartbeat", "hostname": worker, **running})
+                for one in reply:
+                    self._add_inspect_item(worker, command, one)
+        self._idle_ids &= self.state.tasks.keys()
+        self._idle_ids |= {
+            id_
+            for id_, task in self.state.tasks.items()
+            if task.worker is not None
+            and (task.worker.hostname in replies["active"] or not task.worker.alive)
+        }
+        self._idle_ids -= self.running_ids
+
+    async def _consume_events(self, channel: DirectChannel, name: str) -> None:
         await channel.consume(name)
         for count in itertools.count(1):
             message = await channel.next_message()
@@ -172,7 +227,14 @@ class TaskWatch:
                 "eta": item.get("eta"),
                 "timestamp": task.get("time_start"),
             }
-            self.state.event(event)
+            id_ = str(task["id"])
+            if command == "active":
+                self.running_ids.add(id_)
+            known = self.state.tasks.get(id_)
+            if known is None or (not known.ready and known.state in states.UNREADY_STATES):
+                self.state.event(event)
+            elif not known.ready:  # it has reported its progress
+                known.worker = self.state.workers[worker]
 
     async def read_results(self, call: ApiCall, vhost: str) -> None:
         """Read the results that have arrived in the results stream since the last call."""
@@ -188,6 +250,7 @@ class TaskWatch:
             since = (
                 RESULTS_PER_REQUEST_MAX if self._results_seen < 0 else arrived - self._results_seen
             )
+            workflows = await workflow_names(call.context, vhost)
             offset = max(stored - min(since, RESULTS_PER_REQUEST_MAX), 0)
             while offset < stored:
                 peeked = await call.invoke(
@@ -202,7 +265,8 @@ class TaskWatch:
                     break
                 offset += len(peeked)
                 for message in peeked:
-                    self._add_result(message)
+                    if str(message.headers.get(TASK_NAME_HEADER)) not in workflows:
+                        self._add_result(message)
             # Update the count last, so that a failed read is repeated.
             self._results_seen = arrived
             self.results_error = None
@@ -217,6 +281,8 @@ class TaskWatch:
                 self._reports.pop(str(message.properties.get("correlation_id")), None)
             return
         known = self.state.tasks.get(meta.task_id)
+        if known is None and meta.status == STOP_REQUEST:
+            return
         old = self._reports.get(meta.task_id)
         report = Report.from_headers(message.headers)._replace(state=meta.status)
         if not report.replaces(old):
@@ -363,22 +429,31 @@ async def broadcast_command(
     await channel.send(REQUEST_EXCHANGE, "", properties, json.dumps(payload).encode())
 
 
-async def _inspect_workers(channel: DirectChannel) -> dict[str, dict[str, Any]]:
-    """Send each of `INSPECT_COMMANDS` to all workers, and collect their replies.
-
-    Return the replies that arrive within the timeout, keyed by command and then by worker.
-    """
-    if channel.services.catalog.model.exchange(channel.channel.vhost, REQUEST_EXCHANGE) is None:
-        return {}
+async def _listen_for_replies(channel: DirectChannel) -> dict[str, str]:
+    """Consume the workers' replies, and return the command of each ticket."""
     tickets = {new_id(): command for command in INSPECT_COMMANDS}
     await channel.declare_exchange(REPLY_EXCHANGE, "direct")
     name = f"{next(iter(tickets))}.{REPLY_EXCHANGE}"
     await channel.declare_queue(name, **MONITOR_QUEUE_OPTIONS)
-    replies: dict[str, dict[str, Any]] = {command: {} for command in INSPECT_COMMANDS}
     await channel.consume(name)
-    for ticket, command in tickets.items():
+    for ticket in tickets:
         await channel.bind(REPLY_EXCHANGE, "queue", name, ticket)
-        await broadcast_command(channel, command, {}, timeout_s=INSPECT_TIMEOUT_S, ticket=ticket)
+    return tickets
+
+
+async def _inspect_workers(
+    channel: DirectChannel, tickets: Mapping[str, str], commands: Collection[str]
+) -> dict[str, dict[str, list[Any]]]:
+    """Send commands to all workers, and collect their replies.
+
+    Return the replies that arrive within the timeout, keyed by command and then by worker.
+    """
+    replies: dict[str, dict[str, list[Any]]] = {command: {} for command in INSPECT_COMMANDS}
+    for ticket, command in tickets.items():
+        if command in commands:
+            await broadcast_command(
+                channel, command, {}, timeout_s=INSPECT_INTERVAL_S, ticket=ticket
+            )
     with trio.move_on_after(INSPECT_TIMEOUT_S):
         while True:
             message = await channel.next_message()
@@ -388,6 +463,7 @@ async def _inspect_workers(channel: DirectChannel) -> dict[str, dict[str, Any]]:
             except (ValueError, RecursionError):
                 continue  # the worker uses another serializer
             if asked is not None and isinstance(reply, dict):
-                replies[asked] |= reply
-    await channel.cancel()
+                replies[asked] |= {
+                    worker: items for worker, items in reply.items() if isinstance(items, list)
+                }
     return replies

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 from heapq import nlargest
 from operator import attrgetter
 from typing import Any, Final, TypeVar
@@ -16,7 +16,8 @@ from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.operations import revoked_calls
 from leveret.broker.clients.worker_roster import WorkerInfo
 from leveret.extensions.revocations import Release, Revoke, Revoked
-from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
+from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS, may_use
+from leveret.management.operations.call_places import CallMessage, current_state, find_messages
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
@@ -58,8 +59,8 @@ from leveret.task_protocol.names import (
 )
 from leveret.task_protocol.revocations import STORED
 
-from .result_scans import TASKS_SHOWN_MAX, TaskFilter, TaskTotals
-from .task_watches import TaskWatches, broadcast_command
+from .result_scans import TASKS_SHOWN_MAX, TaskFilter, TaskTotals, task_json
+from .task_watches import TaskWatch, TaskWatches, broadcast_command
 
 CHORDS_MAX: Final = 20
 COMMAND_EXPIRY_S: Final = 5.0
@@ -97,6 +98,34 @@ async def list_chords(context: NodeContext, vhost: str) -> list[JsonObject]:
     ]
 
 
+class CallMessages(msgspec.Struct):
+    """The messages of some calls by their IDs, and whether the user may make further calls."""
+
+    by_id: dict[str, CallMessage]
+    is_complete: bool
+    may_call: bool
+
+
+@operation(access=VHOST_CONTENTS_ACCESS)
+async def locate_calls(context: NodeContext, vhost: str, ids: list[str]) -> CallMessages:
+    """Find the messages of calls in the task queues that the user may read."""
+    found = await find_messages(context, vhost, ids)
+    may_call = await may_use(context, vhost, "exchange", "amq.default", "write")
+    return CallMessages(found.by_id(), found.is_complete, may_call)
+
+
+def _current_tasks(watch: TaskWatch, messages: CallMessages) -> list[Task]:
+    """Return the watch's tasks, newest first, without those that have ended without a report."""
+    tasks = []
+    for id_, task in watch.state.tasks_by_timestamp():
+        message = messages.by_id.get(id_)
+        if message is None and messages.is_complete and watch.has_left_worker(id_):
+            continue
+        state = current_state(task.state, message, is_running=id_ in watch.running_ids)
+        tasks.append(task if state == task.state else replace(task, state=state, runtime=None))
+    return tasks
+
+
 @list_chords.route("GET /api/tasks/{vhost}")
 async def list_tasks(
     call: ApiCall, reply: list[JsonObject], vhost: str, state: str = "", text: str = ""
@@ -109,18 +138,22 @@ async def list_tasks(
     watch = await call.app_state(TaskWatches).get_watch(call, vhost)
     await watch.read_results(call, vhost)
     seen = watch.state
-    wanted = TaskFilter(state, text.lower())
+    wanted = TaskFilter(state, text.strip().lower())
     everything = matching = await watch.scan_results(call, vhost, TaskFilter())
     if wanted != TaskFilter():
         matching = await watch.scan_results(call, vhost, wanted)
     watch.apply_ends(everything)
+    settled = states.SUCCESS, states.REVOKED
+    unsettled = [id_ for id_, task in seen.tasks.items() if task.state not in settled]
+    messages = await call.invoke(locate_calls, vhost=vhost, ids=unsettled)
     # The watch has the latest tasks, also unfinished ones. The scans have all finished tasks.
-    found = [task for _, task in seen.tasks_by_timestamp() if wanted.matches(task)]
+    latest = _current_tasks(watch, messages)
+    found = [task for task in latest if wanted.matches(task)]
     found_count = matching.found_count + sum(not task.ready for task in found)
     found += (task for task in reversed(matching.latest.values()) if task.uuid not in seen.tasks)
     stored_states = sum((one.by_state for one in everything.totals.values()), Counter[str]())
     del stored_states[states.RETRY]
-    state_counts = stored_states | Counter(task.state for task in seen.tasks.values())
+    state_counts = stored_states | Counter(task.state for task in latest)
     connections = await call.invoke(list_workers, vhost=vhost)
     result: JsonObject = {
         "workers": _workers_json(seen.workers.values(), connections.rows),
@@ -129,8 +162,9 @@ async def list_tasks(
         "totals": [_totals_json(*one) for one in sorted(everything.totals.items())],
         "is_complete": everything.is_complete and matching.is_complete,
         "found": max(found_count, len(found)),
-        "tasks": [_task_json(task) for task in found[:TASKS_SHOWN_MAX]],
+        "tasks": [task_json(task, task.state) for task in found[:TASKS_SHOWN_MAX]],
         "chords": reply,
+        "may_call": messages.may_call,
     }
     if limits := await reached_limits(call.context, vhost):
         result["limits"] = [
@@ -140,6 +174,7 @@ async def list_tasks(
     refusal = watch.events_error or watch.results_error
     if refusal is not None:
         result["refusal"] = str(refusal)
+        result["is_forbidden"] = refusal.kind == "forbidden"
     return result
 
 
@@ -318,6 +353,8 @@ def _worker_json(worker: Worker, connection: WorkerInfo | None) -> JsonObject:
         row["last_heard_ms"] = connection.last_heard_ms or row["last_heard_ms"]
         if not worker.heard_at:  # A healthy worker may send no events.
             row["is_alive"] = connection.state == "online"
+    if row["state"] in {"lost", "offline"}:
+        row["active"] = None
     return row
 
 
@@ -331,17 +368,4 @@ def _totals_json(name: str, totals: TaskTotals) -> JsonObject:
         "retries": totals.by_state[states.RETRY],
         "runtime_mean": totals.runtime_sum_s / totals.timed_runs if is_timed else None,
         "runtime_max": totals.runtime_max_s if is_timed else None,
-    }
-
-
-def _task_json(task: Task) -> JsonObject:
-    return {
-        "id": task.uuid,
-        "name": task.name,
-        "state": task.state,
-        "is_over": task.state in states.READY_STATES,
-        "at_ms": int(task.timestamp * 1000) if math.isfinite(task.timestamp) else 0,
-        "worker": task.worker and task.worker.hostname,
-        **pick_fields(task, "args", "kwargs", "retries", "eta", "runtime", "result", "exception"),
-        **pick_fields(task, "traceback", "progress"),
     }

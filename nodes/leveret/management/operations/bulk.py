@@ -44,6 +44,8 @@ class BatchResult(msgspec.Struct, kw_only=True):
     next: str | None = None
     skipped: str = ""
     """Why the items of this request were left as they are, if they were."""
+    remedy: str = ""
+    """How to include those items on the command line."""
     warning: str = ""
     """Why the change may not have the intended effect."""
 
@@ -91,6 +93,8 @@ def confirm_and_apply(
     target: CommandTarget, selection: Selection, action: str, rate: int, noun: str, verb: str
 ) -> None:
     """Show the count, ask at a terminal, and apply an action with a progress bar."""
+    if not selection.count and selection.skipped:
+        target.fail(" ".join([f"nothing was {verb}.", *selection.skipped]))
     if not selection.count:
         target.fail(f"no {noun} match, so nothing was {verb}; check the filters and --vhost")
     target.confirm(f"{Count(selection.count, noun)} will be {verb}")

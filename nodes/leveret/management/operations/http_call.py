@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, cast
@@ -163,10 +163,13 @@ class ApiCall:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise bad_request("not_json") from None
 
-    async def parse_body(self, kind: type[T], size_max: int = SMALL_BODY_BYTES_MAX) -> T:
+    async def parse_body(
+        self, kind: type[T], size_max: int = SMALL_BODY_BYTES_MAX, nullable: Container[str] = ()
+    ) -> T:
         """Convert the JSON body to the given type; an empty body counts as `{}`.
 
-        Numbers and booleans may be quoted, as HTML forms send them.
+        Numbers and booleans may be quoted, as HTML forms send them. A field that is `null` counts
+        as missing, unless it is in `nullable`.
 
         Raises:
             HttpError: the body is too long, or doesn't match the type.
@@ -178,7 +181,7 @@ class ApiCall:
             fields = {
                 name: {} if value == [] and name in TABLE_FIELDS else value
                 for name, value in fields.items()
-                if value is not None
+                if value is not None or name in nullable
             }
         try:
             return msgspec.convert(fields, kind, strict=False)

@@ -29,7 +29,7 @@ import { clearRecentMessages } from "./publish.js";
 import { Queue } from "./queue.js";
 import { Queues } from "./queues.js";
 import { Search } from "./search.js";
-import { Tasks } from "./tasks.js";
+import { CallPage, Tasks } from "./tasks.js";
 import { Trace } from "./trace.js";
 import { User, Users } from "./users.js";
 import { escapeHidden } from "./values.js";
@@ -44,7 +44,7 @@ const PAGES = {
   search: ["Search in queues", Search],
   dead: ["Dead letters", DeadLetters],
   delayed: ["Delayed", Delayed],
-  tasks: ["Tasks", Tasks],
+  tasks: ["Tasks", Tasks, CallPage],
   workflows: ["Workflows", Workflows, WorkflowRun],
   exchanges: ["Exchanges", Exchanges, Exchange],
   connections: ["Connections", Connections, Connection],

@@ -7,12 +7,18 @@ import { formatNumber, pluralize } from "./format.js";
 
 const BATCH_MAX = 1000;
 
-/** Count what matches at each API path. The cursors in `starts` select the same items again. */
+/**
+ * Count what matches at each API path. The cursors in `starts` select the same items again.
+ * `job.offset` is the number of items to pass over before any are described.
+ */
 export async function select(apiPaths, filters, job = {}) {
-  const selection = { count: 0, starts: new Map(), batches: [], filters };
+  const selection = { count: 0, starts: new Map(), batches: [], skipped: new Set(), filters };
   for (const apiPath of apiPaths) {
     for (let cursor = ""; cursor !== null && !job.isStopped;) {
-      const batch = await get(`${apiPath}?${new URLSearchParams({ ...filters, cursor })}`);
+      const query = new URLSearchParams({ ...filters, cursor });
+      if (job.offset > selection.count) query.set("offset", job.offset - selection.count);
+      const batch = await get(`${apiPath}?${query}`);
+      if (batch.skipped) selection.skipped.add(batch.skipped);
       selection.count += batch.matched;
       selection.batches.push(batch);
       if (batch.matched) selection.starts.set(apiPath, batch.start);
@@ -41,7 +47,7 @@ function Progress({ job, apiPaths, filters, noun, verb }) {
   return html`<p role="status">${
     isStarted
       ? html`<progress max=${selection.count} value=${done} aria-label="Progress" /> ${formatNumber(done)} of ${formatNumber(selection.count)}. Closing this dialog stops the action.`
-      : html`<strong>${pluralize(selection.count, noun)} will be ${verb}.</strong>`
+      : html`<strong>${pluralize(selection.count, noun)} will be ${verb}.</strong> ${[...selection.skipped].join(" ")}`
   }</p>`;
 }
 
@@ -64,7 +70,7 @@ export function BulkButton({
     if (!Number.isInteger(rate) || rate < 1)
       throw new Error("The rate must be a whole number, and at least 1.");
     const { count, starts } = own.selection;
-    const notes = new Set();
+    const notes = new Set(own.selection.skipped);
     own.isStarted = true;
     for (const [apiPath, start] of starts) {
       let cursor = start;

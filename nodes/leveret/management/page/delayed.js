@@ -3,6 +3,7 @@
 import { html } from "./html.js";
 import { encodePath, request } from "./api.js";
 import { BulkButton } from "./bulk.js";
+import { CallLink } from "./call.js";
 import { useLive } from "./live.js";
 import {
   Badge,
@@ -21,9 +22,13 @@ import { toText } from "./values.js";
 
 const retryCount = (headers) => Number(headers.retries) - Number(headers["x-snoozes"] ?? 0);
 
-const DelayedTask = ({ headers, headers: { task, shadow } }) =>
-  task &&
-  html`<${Name} value=${toText(shadow || task)} />${retryCount(headers) > 0 && html` <${Badge} kind="warning">retry ${retryCount(headers)}</${Badge}>`}`;
+function DelayedTask({ vhost, headers, headers: { task, shadow, id } }) {
+  if (!task) return null;
+  const name = html`<${Name} value=${toText(shadow || task)} />`;
+  const retries = retryCount(headers);
+  return html`${id ? html`<${CallLink} vhost=${vhost} id=${id}>${name}</${CallLink}>` : name}
+    ${retries > 0 && html` <${Badge} kind="warning">retry ${retries}</${Badge}>`}`;
+}
 
 const COLUMNS = [
   {
@@ -38,7 +43,10 @@ const COLUMNS = [
       html`<${Link} to=${["queues", message.vhost, message.queue]} name=${message.queue} />`,
   },
   VHOST_COLUMN,
-  { name: "Task", render: (message) => html`<${DelayedTask} headers=${message.headers} />` },
+  {
+    name: "Task",
+    render: (message) => html`<${DelayedTask} vhost=${message.vhost} headers=${message.headers} />`,
+  },
   { name: "Routing key", isWideOnly: true, render: (message) => message.routing_key },
   {
     name: "Body",
@@ -108,7 +116,7 @@ function CancelMessage({ message }) {
     return "The message was deleted.";
   };
   return html`<${DialogButton} label="Cancel" ariaLabel=${`Cancel message ${message.sequence} of ${message.queue}`} title="Cancel this message?" submitLabel="Delete the message" isDangerous action=${run}
-    text=${withNames`The message for ${message.queue}, due ${formatDateTime(message.due_at_ms)}, will be deleted permanently.`} />`;
+    text=${withNames`The message for ${message.queue}, due ${formatDateTime(message.due_at_ms)}, will be deleted permanently.`.concat(message.headers.task ? " This revokes the call." : "")} />`;
 }
 
 export function Delayed({ query: { vhost = "" } }) {

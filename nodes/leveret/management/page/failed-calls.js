@@ -1,16 +1,16 @@
-// The failed calls that the broker keeps, grouped by task and error.
+// The failed calls that the broker keeps, grouped by task and reason.
 
 import { html, useEffect, useState } from "./html.js";
 import { encodePath } from "./api.js";
 import { BulkButton, select } from "./bulk.js";
+import { CallActions, CallLink } from "./call.js";
 import { useLive } from "./live.js";
-import { DetailList, Filter, Loaded, Name, Table } from "./components.js";
-import { TraceLink } from "./trace.js";
+import { DetailList, Filter, Loaded, Name, Pagination, Table } from "./components.js";
 import { formatAgo, formatDateTime, formatNumber, pluralize } from "./format.js";
 import { toText } from "./values.js";
 
 const CALLS_SHOWN = 20;
-const GROUPS_SHOWN = 100;
+const GROUPS_SHOWN = 20;
 const PERIODS = [
   ["at any time", {}],
   ["in the last 10 minutes", { newer_than: "10min" }],
@@ -20,7 +20,27 @@ const PERIODS = [
   ["over 7 days ago", { older_than: "168h" }],
 ];
 
-const keyOf = (group) => JSON.stringify([group.queue, group.task, group.error]);
+const keyOf = (group) => JSON.stringify([group.queue, group.task, group.error, group.reason]);
+
+/** A reason leaves out what differs between calls, so a single call shows its own text. */
+const describeReason = ({ count, reason, error, message }) =>
+  count > 1 && reason ? reason : `${error}: ${message}`;
+
+/** Describe a page for `Pagination`. `page` may be past the end, because the list has shrunk. */
+function pageOf(page, size, total) {
+  const count = Math.ceil(total / size);
+  const current = Math.max(Math.min(page, count), 1);
+  const offset = (current - 1) * size;
+  const items = Array.from({ length: Math.min(size, total - offset) });
+  return {
+    page: current,
+    page_count: count,
+    page_size: size,
+    filtered_count: total,
+    items,
+    offset,
+  };
+}
 
 function mergeGroups(batches) {
   const groups = new Map();
@@ -37,7 +57,7 @@ function mergeGroups(batches) {
 }
 
 /** Counting reads every call, so the longer it takes, the less often it is repeated. */
-function useSelection(apiPaths, filters) {
+function useSelection(apiPaths, filters, offset) {
   const [response, setResponse] = useState({});
   const [version, setVersion] = useState(0);
   useEffect(() => {
@@ -45,7 +65,7 @@ function useSelection(apiPaths, filters) {
     const load = async () => {
       if (!isCurrent) return;
       const beganMs = Date.now();
-      const result = await select(apiPaths, { ...filters, details: CALLS_SHOWN }).then(
+      const result = await select(apiPaths, { ...filters, details: CALLS_SHOWN }, { offset }).then(
         (data) => ({ data }),
         (error) => ({ error }),
       );
@@ -55,24 +75,31 @@ function useSelection(apiPaths, filters) {
     };
     load();
     return () => (isCurrent = false);
-  }, [JSON.stringify([apiPaths, filters]), version]);
+  }, [JSON.stringify([apiPaths, filters]), offset, version]);
   return [response, () => setVersion(Date.now())];
 }
 
 export function FailedCalls({ vhost }) {
   const [queues] = useLive(`/failed-calls${encodePath(vhost)}`);
-  return (
-    queues.data?.length > 0 &&
-    html`<${Groups} vhost=${vhost} queues=${queues.data.map((row) => row.queue)} />`
-  );
+  return queues.data?.length > 0 && html`<${Groups} vhost=${vhost} rows=${queues.data} />`;
 }
 
-function Groups({ vhost, queues }) {
+function Groups({ vhost, rows }) {
+  const queues = rows.map((row) => row.queue);
+  const mayRerun = (name) => rows.some((row) => row.queue === name && row.may_rerun);
+  const [groupPage, setGroupPage] = useState(1);
+  const [callPage, setCallPage] = useState(1);
   const [text, setText] = useState("");
   const [period, setPeriod] = useState(0);
   const filters = { text, ...PERIODS[period][1] };
   const pathOf = (queue) => `/failed-calls${encodePath(vhost, queue)}`;
-  const [response, reload] = useSelection(queues.map(pathOf), filters);
+  const [response, reload] = useSelection(
+    queues.map(pathOf),
+    filters,
+    (callPage - 1) * CALLS_SHOWN,
+  );
+  const callPages = response.data && pageOf(callPage, CALLS_SHOWN, response.data.count);
+  useEffect(() => void (callPages && setCallPage(callPages.page)), [callPages?.page_count]);
   const buttons = (names, only, rerunLabel, discardLabel) => {
     const common = {
       apiPaths: names.map(pathOf),
@@ -81,21 +108,24 @@ function Groups({ vhost, queues }) {
       onChange: reload,
     };
     return html`<div class="buttons">
-      <${BulkButton} ...${common} label=${rerunLabel} action="rerun" verb="sent again" text="Each call goes to its original queue once, with its ID and arguments. Fix the cause first." />
+      ${names.every(mayRerun) && html`<${BulkButton} ...${common} label=${rerunLabel} action="rerun" verb="sent again" text="Each call goes to its original queue once, with its ID and arguments. Fix the cause first." />`}
       <${BulkButton} ...${common} label=${discardLabel} action="discard" verb="discarded" isDangerous text="Discarded calls cannot be run again." /></div>`;
   };
   const columns = [
     { name: "Calls", isNumber: true, render: (group) => formatNumber(group.count) },
-    { name: "Task", render: (group) => group.task },
-    { name: "Latest error", isLong: true, render: (group) => `${group.error}: ${group.message}` },
+    { name: "Task", isWideOnly: true, render: (group) => group.task },
+    {
+      name: "Reason",
+      isLong: true,
+      // A column for the buttons would be out of view on a phone.
+      render: ({ queue, task, error, reason = "", ...group }) =>
+        html`<b class="narrow-only"><${Name} value=${task} /></b>
+          <${Name} value=${describeReason({ ...group, error, reason })} />
+          ${buttons([queue], { task, error, reason }, "Run these again", "Discard these")}`,
+    },
     { name: "Queue", isWideOnly: true, render: (group) => group.queue },
     { name: "First", isWideOnly: true, render: (group) => formatAgo(group.first_ms) },
     { name: "Last", isWideOnly: true, render: (group) => formatAgo(group.last_ms) },
-    {
-      name: "Actions",
-      render: ({ queue, task, error }) =>
-        buttons([queue], { task, error }, "Run these again", "Discard these"),
-    },
   ];
   return html`<section><h2>Failed calls</h2>
     <div class="bar">
@@ -110,17 +140,24 @@ function Groups({ vhost, queues }) {
         return html`<p class="quiet">${text || period ? "No failed call matches the filter." : "No failed calls are waiting."}</p>`;
       const groups = mergeGroups(batches);
       const calls = batches.flatMap((batch) => batch.calls).slice(0, CALLS_SHOWN);
-      return html`<${Table} label="Failed calls" columns=${columns} rows=${groups.slice(0, GROUPS_SHOWN)} keyOf=${keyOf} />
-        ${groups.length > GROUPS_SHOWN && html`<p class="quiet">The list shows the largest ${GROUPS_SHOWN} of ${formatNumber(groups.length)} groups.</p>`}
-        <details class="card"><summary>Show ${calls.length} of ${pluralize(count, "call")}</summary>${calls.map((call) => html`<${Call} call=${call} />`)}</details>`;
+      const groupPages = pageOf(groupPage, GROUPS_SHOWN, groups.length);
+      const shown = groups.slice(groupPages.offset, groupPages.offset + GROUPS_SHOWN);
+      return html`<${Table} label="Failed calls" columns=${columns} rows=${shown} keyOf=${keyOf} />
+        <${Pagination} result=${groupPages} onPage=${setGroupPage} />
+        <details class="card"><summary>Show ${calls.length} of ${pluralize(count, "call")}</summary>
+          ${calls.map((call) => html`<${Call} key=${`${call.id} ${call.at_ms}`} vhost=${vhost} call=${call} />`)}
+          <${Pagination} result=${callPages} onPage=${setCallPage} />
+        </details>`;
     }}</${Loaded}>
   </section>`;
 }
 
-const Call = ({ call }) => html`<details class="message">
+function Call({ vhost, call }) {
+  const [isOpen, setOpen] = useState(false);
+  return html`<details class="message" onToggle=${(event) => setOpen(event.target.open)}>
   <summary><b><${Name} value=${call.task} /></b> <code>${toText(call.args)} ${call.kwargs !== "{}" && toText(call.kwargs)}</code></summary>
   <${DetailList} entries=${[
-    ["ID", call.id && html`<${TraceLink} id=${call.id} />`],
+    ["ID", call.id && html`<${CallLink} vhost=${vhost} id=${call.id} />`],
     ["Failed", formatDateTime(call.at_ms)],
     ["Worker", call.worker],
     ["Retries", formatNumber(call.retries)],
@@ -129,4 +166,6 @@ const Call = ({ call }) => html`<details class="message">
     ["Error", `${call.error}: ${call.message}`],
   ]} />
   ${call.traceback && html`<pre>${toText(call.traceback)}</pre>`}
+  ${isOpen && call.id && html`<${CallActions} vhost=${vhost} id=${call.id} />`}
 </details>`;
+}

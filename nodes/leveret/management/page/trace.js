@@ -2,6 +2,7 @@
 
 import { html, useEffect, useState } from "./html.js";
 import { encodePath, get } from "./api.js";
+import { Call } from "./call.js";
 import { Badge, Empty, ErrorMessage, Form, Link, Name, pageUrl } from "./components.js";
 import { formatDateTime, formatDuration, formatTime } from "./format.js";
 
@@ -33,10 +34,13 @@ export function Trace({ query: { id = "" } }) {
   const [timeline, setTimeline] = useState(null);
   const [error, setError] = useState(null);
   const [searchCount, setSearchCount] = useState(0);
+  const [callState, setCallState] = useState("");
   useEffect(() => {
-    let isCurrent = true;
     setTimeline(null);
     setError(null);
+  }, [id, searchCount]);
+  useEffect(() => {
+    let isCurrent = true;
     if (id)
       get(`/trace${encodePath(id)}`).then(
         (result) => isCurrent && setTimeline(result),
@@ -44,11 +48,12 @@ export function Trace({ query: { id = "" } }) {
       );
     else document.querySelector("main input").focus();
     return () => (isCurrent = false);
-  }, [id, searchCount]);
+  }, [id, searchCount, callState]);
   const find = (values) => {
     location.hash = pageUrl(["trace"], { id: values.id.trim() });
     setSearchCount(searchCount + 1);
   };
+  const call = timeline && findCall(timeline);
   const field = {
     name: "id",
     label: "Task ID, run ID, message ID, correlation ID, or the value of a header",
@@ -58,9 +63,31 @@ export function Trace({ query: { id = "" } }) {
   return html`<h1>Find a task or message</h1>
     <section><${Form} key=${id} fields=${[field]} submitLabel="Find" action=${find} /></section>
     <${ErrorMessage} error=${error} />
+    ${call && html`<${Call} key=${call.id} vhost=${call.vhost} id=${call.id} onState=${setCallState} />`}
     ${id && !timeline && !error && html`<p class="quiet">Searching …</p>`}
     ${timeline && (timeline.steps.length ? html`<${Timeline} timeline=${timeline} />` : html`<${NoTrace} id=${id} timeline=${timeline} />`)}
     ${timeline?.silent.length > 0 && html`<p class="quiet">${timeline.silent.join(", ")} did not answer. Each event is kept on two nodes, so the timeline is complete if only one is down.</p>`}`;
+}
+
+/** Return a step of the call that the timeline is about, unless it is about a run or several calls. */
+function findCall({ steps }) {
+  const own = steps.filter((step) => !step.is_child);
+  const isOneCall = own.every((step) => step.kind !== "workflow" && step.id === own[0].id);
+  return isOneCall && own.find((step) => step.id && (step.task || step.state));
+}
+
+/** A search reads many records, so it is repeated only when the call's `state` changes. */
+export function CallTimeline({ vhost, id, state }) {
+  const [timeline, setTimeline] = useState(null);
+  useEffect(() => {
+    let isCurrent = true;
+    get(`/trace${encodePath(id)}?${new URLSearchParams({ vhost })}`).then(
+      (result) => isCurrent && setTimeline(result),
+      () => {}, // tracing may be off
+    );
+    return () => (isCurrent = false);
+  }, [vhost, id, state]);
+  return timeline?.steps.length > 0 && html`<${Timeline} timeline=${timeline} />`;
 }
 
 const RecordsBegin = ({ timeline: { since_ms, forgotten_ms } }) =>

@@ -1,8 +1,9 @@
 // Workflows: their runs, the timeline of each run, and actions to signal, cancel or retry a run.
 
 import { html } from "./html.js";
-import { encodePath, request } from "./api.js";
+import { encodePath, request, requestText } from "./api.js";
 import { BulkButton } from "./bulk.js";
+import { CallLink } from "./call.js";
 import { useLive } from "./live.js";
 import {
   Badge,
@@ -138,11 +139,11 @@ const RETRY_FIELDS = [
 ];
 
 export function Workflows({
-  query: { vhost = "", workflow = "", state = "", text = "", waits_for = "" },
+  query: { vhost = "", workflow = "", state = "", text = "", waits_for = "", page = "" },
 }) {
   const vhosts = useVhosts();
   const selectedVhost = vhost || vhosts[0];
-  const query = { vhost, workflow, state, text, waits_for };
+  const query = { vhost, workflow, state, text, waits_for, page };
   return html`<h1>Workflows</h1>
     ${
       vhosts.length > 1 &&
@@ -156,11 +157,13 @@ export function Workflows({
 
 function Runs({ vhost, query }) {
   const { workflow, state, text, waits_for: waitsFor } = query;
-  const urlWith = (changes) => pageUrl(["workflows"], { ...query, ...changes });
+  const page = Math.max(Number.parseInt(query.page) || 1, 1);
+  const offset = (page - 1) * RUNS_MAX;
+  const urlWith = (changes) => pageUrl(["workflows"], { ...query, page: "", ...changes });
   const navigate = (changes) => (location.hash = urlWith(changes));
   const [workflows, runs] = useLive(
     `/workflows${encodePath(vhost)}`,
-    `/workflow-runs${encodePath(vhost)}?${new URLSearchParams({ workflow, state, text, waits_for: waitsFor })}`,
+    `/workflow-runs${encodePath(vhost)}?${new URLSearchParams({ workflow, state, text, waits_for: waitsFor, offset, count: RUNS_MAX + 1 })}`,
   );
   const bulk = {
     apiPaths: [`/workflow-batches${encodePath(vhost)}`],
@@ -193,6 +196,25 @@ function Runs({ vhost, query }) {
       };
     }),
   ];
+  const showRuns = (rows) => {
+    const shown = rows.slice(0, RUNS_MAX);
+    const hasMore = rows.length > RUNS_MAX;
+    const turn = (label, to, isEnabled) =>
+      html`<button type="button" disabled=${!isEnabled} onClick=${() => navigate({ page: to })}>${label}</button>`;
+    return html`${
+      shown.length
+        ? html`<${Table} label="Runs" columns=${RUN_COLUMNS} rows=${shown} keyOf=${(row) => row.queue} />`
+        : html`<p class="quiet">${offset ? "There are no further runs." : "No run matches the filter."}</p>`
+    }
+    ${
+      (hasMore || page > 1) &&
+      html`<nav class="pages" aria-label="Pages of runs">
+        ${turn("Previous", page - 1, page > 1)}
+        ${shown.length > 0 && html`<span>${formatNumber(offset + 1)} to ${formatNumber(offset + shown.length)}</span>`}
+        ${turn("Next", page + 1, hasMore)}
+      </nav>`
+    }`;
+  };
   return html`<${Loaded} response=${workflows}>${(allWorkflows) =>
     !allWorkflows.length
       ? html`<${Empty}><p>There are no workflows yet. Mark an <code>async def</code> with <code>@app.workflow</code>, and start a worker.</p></${Empty}>`
@@ -222,11 +244,7 @@ function Runs({ vhost, query }) {
           ${state === "failure" && html`<${BulkButton} ...${bulk} label="Discard all" action="discard" verb="discarded" isDangerous text="The runs are deleted. A new start with the ID of such a run repeats all its steps." />`}
           ${["running", "paused"].includes(state) && !waitsFor && html`<${BulkButton} ...${bulk} label="Cancel all" action="cancel" verb="asked to cancel" isDangerous text="Each run gets the exception Cancelled, and can undo its steps." />`}
         </div>
-        <${Loaded} response=${runs}>${(rows) =>
-          rows.length
-            ? html`<${Table} label="Runs" columns=${RUN_COLUMNS} rows=${rows} keyOf=${(row) => row.queue} />
-            ${rows.length === RUNS_MAX && html`<p class="quiet">The list shows the latest ${RUNS_MAX} runs.</p>`}`
-            : html`<p class="quiet">No run matches the filter.</p>`}</${Loaded}>
+        <${Loaded} response=${runs}>${showRuns}</${Loaded}>
       </section>`}</${Loaded}>`;
 }
 
@@ -239,8 +257,9 @@ export function WorkflowRun({ names: [, vhost, workflow = "", id = ""], query })
   return html`<h1>Run <${Name} value=${id} /></h1>
     <${Loaded} response=${response}>${(run) => {
       const isUnfinished = isOpen(run);
-      const mayResume = run.state === "FAILURE" || run.state === "PAUSED";
-      const mayRetry = mayResume || run.state === "CANCELLED";
+      const mayResume = run.may_change && ["FAILURE", "PAUSED"].includes(run.state);
+      const mayRetry = mayResume || (run.may_change && run.state === "CANCELLED");
+      const lastFailed = run.events.findLast((item) => item.step && item.state === "failed");
       const fromMs = run.events[0]?.at_ms ?? 0;
       const span = {
         fromMs,
@@ -259,7 +278,7 @@ export function WorkflowRun({ names: [, vhost, workflow = "", id = ""], query })
         ),
         ...openGroups.map((group) => `${group.kind} ${group.name}`),
       ];
-      const eventProps = { span, vhost, apiPath, mayRetry, mayResume };
+      const eventProps = { span, vhost, apiPath, mayRetry, mayResume, events: run.events };
       return html`<${DetailList} entries=${[
         [
           "Workflow",
@@ -288,10 +307,10 @@ export function WorkflowRun({ names: [, vhost, workflow = "", id = ""], query })
         ${run.warnings?.length > 0 && html`<ul class="attention">${run.warnings.map((text) => html`<li key=${text}>${toText(text)}</li>`)}</ul>`}
         ${isUnfinished && run.workers === 0 && html`<p class="failure">No worker is available for this workflow. To continue the run, start a worker that imports the workflow.</p>`}
         <div class="buttons spaced">
-          ${isUnfinished && html`<${SendSignal} apiPath=${apiPath} waits=${run.waits_for} />`}
+          ${isUnfinished && run.may_change && html`<${SendSignal} apiPath=${apiPath} waits=${run.waits_for} />`}
           ${mayResume && html`<${ResumeRun} apiPath=${apiPath} hasFailed=${run.state === "FAILURE"} />`}
-          ${mayRetry && [...run.events, ...run.failed_steps].some((item) => item.step && item.error && item.state !== "retrying") && html`<${RetryRun} apiPath=${apiPath} />`}
-          ${isUnfinished && html`<${CancelRun} apiPath=${apiPath} />`}
+          ${mayRetry && [...run.events, ...run.failed_steps].some((item) => item.step && item.error && item.state !== "retrying") && html`<${RetryRun} apiPath=${apiPath} later=${doneAfter(run.events, lastFailed)} />`}
+          ${isUnfinished && run.may_change && html`<${CancelRun} apiPath=${apiPath} />`}
         </div>
         ${
           run.groups.length > 0 &&
@@ -310,9 +329,28 @@ export function WorkflowRun({ names: [, vhost, workflow = "", id = ""], query })
         <section><h2>Timeline</h2>
           ${run.earlier > 0 && html`<p><a href=${urlWith({ count: 5 * eventCount })}>Show more of the ${pluralize(run.earlier, "earlier event")}</a></p>`}
           ${run.events.length > 0 && html`<div class="axis quiet" aria-hidden="true"><span><small>0</small><small>${formatSpan(span.toMs - span.fromMs)}</small></span></div>`}
-          ${run.events.map((item, index) => html`<${RunEvent} key=${run.earlier + index} event=${item} ...${eventProps} />`)}
+          ${withPast(run).map(([key, item]) => html`<${RunEvent} key=${key} event=${item} ...${eventProps} />`)}
         </section>`;
     }}</${Loaded}>`;
+}
+
+/** Return `[key, event]` for the run's events, with the steps from before its retries among them. */
+function withPast({ events, earlier, before_retry: past }) {
+  const rows = events.map((event, index) => [earlier + index, event]);
+  for (const [index, event] of past.entries()) {
+    const next = rows.findIndex(([, other]) => other.at_ms > event.at_ms);
+    rows.splice(next < 0 ? rows.length : next, 0, [`past ${index}`, { ...event, isPast: true }]);
+  }
+  return rows;
+}
+
+/** Return the steps with effects that were done after a step had failed, such as a refund. */
+function doneAfter(events, failed) {
+  const index = events.indexOf(failed);
+  if (index < 0 || failed.state === "done") return [];
+  return events
+    .slice(index + 1)
+    .filter((event) => event.key && event.state === "done" && event.at_ms >= failed.ended_ms);
 }
 
 /** Shows when an event happened within the run. An instant gets the smallest visible width. */
@@ -323,8 +361,8 @@ function TimeBar({ fromMs, toMs, span, kind = "" }) {
     <rect x=${left} width=${Math.max(percent(toMs) - left, 1)} height="1" /></svg>`;
 }
 
-function RunEvent({ event, span, vhost, apiPath, mayRetry, mayResume }) {
-  const isWaiting = event.state === "waiting" || event.state === "retrying";
+function RunEvent({ event, span, vhost, apiPath, mayRetry, mayResume, events }) {
+  const isWaiting = !event.isPast && ["waiting", "retrying"].includes(event.state);
   const toMs = isWaiting ? span.toMs : (event.ended_ms ?? event.at_ms);
   const fromMs = event.ready_ms ?? event.at_ms;
   const durationText = toMs > fromMs && formatSpan(toMs - fromMs);
@@ -333,7 +371,7 @@ function RunEvent({ event, span, vhost, apiPath, mayRetry, mayResume }) {
     <summary>
       <span><b><${Name} value=${event.title} /></b>${" "}
         ${event.state && html`<${Badge} kind=${STEP_BADGE_KINDS[event.state]}>${event.state}</${Badge}>`}
-        ${event.step && html`<small>step ${event.step}</small>`}</span>
+        ${event.step && html`<small>step ${event.step}${event.isPast && ", before a retry"}</small>`}</span>
       <${TimeBar} fromMs=${fromMs} toMs=${toMs} span=${span} kind=${STEP_BADGE_KINDS[event.state]} />
       <span class="took quiet">${durationText}</span>
       ${(event.error || value) && html`<code>${toText(event.error || value)}</code>`}
@@ -343,6 +381,7 @@ function RunEvent({ event, span, vhost, apiPath, mayRetry, mayResume }) {
       ["Ended", durationText && event.ended_ms && formatDateTime(event.ended_ms)],
       ["Due", event.due_ms && formatDateTime(event.due_ms)],
       ["Idempotency key", event.key],
+      ["Call", event.kind === "task" && html`<${CallLink} vhost=${vhost} id=${event.key} />`],
       [
         "Child run",
         event.kind === "workflow" &&
@@ -351,7 +390,7 @@ function RunEvent({ event, span, vhost, apiPath, mayRetry, mayResume }) {
     ]} />
     ${value && html`<pre>${toText(value)}</pre>`}
     ${event.stack && html`<h3>Traceback</h3><pre>${toText(event.stack)}</pre>`}
-    ${mayRetry && event.step && html`<div class="buttons"><${RetryRun} apiPath=${apiPath} step=${event.step} /></div>`}
+    ${mayRetry && event.step && !event.isPast && html`<div class="buttons"><${RetryRun} apiPath=${apiPath} step=${event.step} later=${doneAfter(events, event)} /></div>`}
     ${mayResume && event.signal_id && !event.state && html`<div class="buttons"><${DiscardSignal} apiPath=${apiPath} id=${event.signal_id} /></div>`}
   </details>`;
 }
@@ -361,13 +400,14 @@ function SendSignal({ apiPath, waits }) {
     .filter((wait) => wait.kind === "signal")
     .map((wait) => wait.name.replace(/^wait for /, ""));
   const run = async ({ name, payload }) => {
-    let value;
     try {
-      value = parseJson(payload.trim());
+      parseJson(payload.trim());
     } catch {
       throw new Error('Payload: please write JSON, for example "yes" or {"by": "ada"}');
     }
-    await request("POST", `${apiPath}/signal`, { name, payload: value });
+    // Send the text as it was typed, because JavaScript would turn 1.0 into 1.
+    const body = `{"name": ${JSON.stringify(name)}, "payload": ${payload.trim()}}`;
+    await requestText("POST", `${apiPath}/signal`, body);
     return "The signal was sent.";
   };
   const fields = [
@@ -419,12 +459,19 @@ function DiscardSignal({ apiPath, id }) {
     text="The run continues as if this signal had never come. If the signal has led to further steps, the run pauses until you retry it from the step that waited." />`;
 }
 
-function RetryRun({ apiPath, step }) {
+function RetryRun({ apiPath, step, later }) {
+  const titles = [...new Set(later.map((event) => event.title))].join(", ");
+  const warn = () =>
+    titles &&
+    html`<div class="failure" role="alert">
+      <strong>After this step had failed, the run did: <${Name} value=${titles} /></strong>
+      <p>If that has undone earlier steps, retry from the first of those instead.</p>
+    </div>`;
   const run = async ({ new_keys: newKeys }) => {
     const reply = await request("POST", `${apiPath}/retry`, { step, new_keys: newKeys === "on" });
     return `The run continues from step ${reply.step}.`;
   };
-  return html`<${DialogButton} label=${step ? `Retry from step ${step}` : "Retry from the failed step"} submitLabel="Retry" fields=${[NEW_KEYS_FIELD]} action=${run}
+  return html`<${DialogButton} label=${step ? `Retry from step ${step}` : "Retry from the failed step"} submitLabel="Retry" fields=${[NEW_KEYS_FIELD]} action=${run} preview=${warn}
     text="The run does this step and all later ones again. Those that were successful get new idempotency keys. What those steps did the first time, such as a refund, isn't undone." />`;
 }
 

@@ -59,6 +59,7 @@ class FailedQueue(msgspec.Struct, frozen=True):
 
     vhost: str
     queue: str
+    may_rerun: bool = True
 
 
 class FailureBatch(BatchResult, kw_only=True):
@@ -79,12 +80,16 @@ class _FailedCallAccess(QueueAccess):
 async def list_failed_queues(context: NodeContext, vhost: str) -> list[FailedQueue]:
     """List the queues in which calls of tasks have failed, and which you may read."""
     await read_catalog_requiring(context, vhost=vhost)
-    return [
-        FailedQueue(vhost, queue.name.removeprefix(FAILED_QUEUE_PREFIX))
+    names = [
+        queue.name.removeprefix(FAILED_QUEUE_PREFIX)
         async for queue in paced(list(context.services.queues_without_histories.values()))
         if queue.vhost == vhost
         and context.services.system_queues.get(queue.uid) == "failed"
         and await may_use_queue(context, vhost, queue.name, "read")
+    ]
+    return [
+        FailedQueue(vhost, name, await may_use_queue(context, vhost, name, "write"))
+        for name in names
     ]
 
 
@@ -96,20 +101,23 @@ async def failed_calls(
     *,
     task: Annotated[str, Option("Only calls of this task.", metavar="NAME")] = "",
     error: Annotated[str, Option("Only this type of error.", metavar="NAME")] = "",
+    reason: Annotated[str, Option("Only this reason, exactly as listed.", metavar="TEXT")] = "",
+    id: Annotated[str, Option("Only the call with this ID.", metavar="ID")] = "",  # noqa: A002
     text: Annotated[str, Option("Text in the arguments, the error or the ID.")] = "",
     newer_than: Annotated[str, Option("For example 2h.", metavar="AGE")] = "",
     older_than: Annotated[str, Option("For example 10min.", metavar="AGE")] = "",
     details: Annotated[int, msgspec.Meta(ge=0, le=DETAILS_MAX)] = 0,
+    offset: Annotated[int, msgspec.Meta(ge=0)] = 0,
     action: Literal["count", "rerun", "discard"] = "count",
     cursor: str = "",
     limit: BatchLimit = BATCH_MAX,
 ) -> FailureBatch:
-    """Count a [batch](../guides/failed-tasks.md#over-http) of failed calls, by task and error."""
+    """Count a [batch](../guides/failed-tasks.md#over-http) of failed calls, by task and reason."""
     if len(text) > CRITERION_LENGTH_MAX:
         raise OperationError("refused", f"text can have at most {CRITERION_LENGTH_MAX} characters")
     wanted = FailureFilter(
-        task,
-        error,
+        task.strip(),
+        error.strip(),
         text.strip(),
         parse_quantity("newer_than", newer_than, SECONDS.parse),
         parse_quantity("older_than", older_than, SECONDS.parse),
@@ -132,6 +140,8 @@ async def failed_calls(
                 f"readers would get them again. Consume the queue {source.name!r} instead."
             )
         destination = target.uid
+    # A node refuses an argument that it doesn't know, but would ignore a field of `wanted`.
+    exact = {"reason": reason, "call_id": id.strip() or id, "offset": offset}
     select = partial(
         call_queue_leader,
         context,
@@ -142,6 +152,7 @@ async def failed_calls(
         cursor=cursor,
         details=details,
         limit=0 if action == "count" else limit,
+        **{name: value for name, value in exact.items() if value},
     )
     (batch, sequences), _ = await repeat_through_failover(select)
     if sequences:
@@ -176,10 +187,16 @@ async def select_local_failures(
     cursor: str,
     details: int = 0,
     limit: int = 0,
+    *,
+    reason: str = "",
+    call_id: str = "",
+    offset: int = 0,
 ) -> tuple[FailureBatch, list[int]]:
     """Group the next failed calls or, with a `limit`, return their sequence numbers."""
     after, until, now_ms = Cursor.parse(cursor) if cursor else (0, None, context.services.now_ms())
-    matcher = FailureMatcher(queue, wanted, now_ms, details)
+    matcher = FailureMatcher(
+        queue, wanted, now_ms, range(offset, offset + details), reason, call_id
+    )
     sequences: list[int] = []
     deadline_s = trio.current_time() + BATCH_TIME_LIMIT_S
     while True:
@@ -260,7 +277,7 @@ def _select(target: CommandTarget, vhost: str, queue: str | None, **filters: obj
     ),
 )
 def list_failed_calls(target: CommandTarget, **filters: Any) -> None:  # noqa: ANN401 - click's
-    """List the failed calls of tasks, grouped by task and error.
+    """List the failed calls of tasks, grouped by task and reason.
 
     Examples:
       leveret ctl list_failed_calls --newer-than 2h
@@ -277,7 +294,9 @@ def list_failed_calls(target: CommandTarget, **filters: Any) -> None:  # noqa: A
         | {"first": format_utc_time(group["first_ms"]), "last": format_utc_time(group["last_ms"])}
         for group in selection.groups
     ]
-    target.print_table(rows, ("count", "task", "error", "queue", "first", "last", "message"))
+    target.print_table(
+        rows, ("count", "task", "error", "queue", "first", "last", "message", "reason")
+    )
 
 
 @failed_calls.command(_QUEUE_OPTION, *BULK_OPTIONS)

@@ -96,13 +96,20 @@ async def run_batch(
         history = None if wanted == _RunFilter() else await _load(context, queue)
         if history is not None and not wanted.matches(history, position.now_ms):
             return
+        plan = RetryPlan(context, "continue" if after_clean_up else "skip", new_keys=new_keys)
+        if history is not None and failed_in_step and action in {"count", "retry"}:
+            failure = find_step_failure(history)
+            assert failure is not None, "the filter has chosen it"
+            try:
+                await plan.add_failure(queue, history, failure)
+            except RetrySkipped as skipped:
+                result.skipped = skipped.text
+                result.remedy = skipped.remedy
+                return
         result.matched += 1
         if action == "retry":
-            assert history is not None
-            plan = RetryPlan(context, "continue" if after_clean_up else "skip", new_keys=new_keys)
-            if reason := await _retry(context, queue, history, plan):
-                result.skipped = reason
-                return
+            for planned, sent in plan.runs:
+                await repeat_through_failover(partial(send_to_run, context, planned, *sent))
         elif action == "resume":
             resume = partial(
                 resume_run,
@@ -127,7 +134,7 @@ async def run_batch(
         queue = remaining[uid]
         name, run = names.split_history_queue_name(queue.name)
         if (
-            text.lower() in run.lower()
+            text.strip().lower() in run.lower()
             and listed_run_state(model, queue) == state.upper()
             and await may_use_queue(context, vhost, queue.name, "write")
             and (not error or await may_use_queue(context, vhost, queue.name, "read"))
@@ -211,19 +218,6 @@ async def _discard(context: NodeContext, queue: Queue) -> None:
     await repeat_through_failover(partial(change_catalog, context, delete))
 
 
-async def _retry(context: NodeContext, queue: Queue, history: History, plan: RetryPlan) -> str:
-    """Repeat a run's failed steps, also within its children. Return why not, or else ""."""
-    failure = find_step_failure(history)
-    assert failure is not None, "the filter has chosen it"
-    try:
-        await plan.add_failure(queue, history, failure)
-    except RetrySkipped as skipped:
-        return skipped.text
-    for run, sent in plan.runs:
-        await repeat_through_failover(partial(send_to_run, context, run, *sent))
-    return ""
-
-
 def _select(target: CommandTarget, **filters: object) -> Selection:
     given = {name: value for name, value in filters.items() if value}
     return Selection([batch_request(target, run_batch, **given)])
@@ -255,7 +249,7 @@ def retry_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # noq
       leveret ctl retry_runs shop.order --error ConnectionError --newer-than 2h --rate 20
     """
     selection = _select(target, failed_in_step=True, **filters)
-    if not selection.count:
+    if not selection.count and not selection.skipped:
         target.warn(
             "`list_runs --state failure` shows the names and errors. If runs failed in their own "
             "code, use `resume_runs --state failure`. To retry child runs, name their workflow"

@@ -160,7 +160,7 @@ async def query_run(
     Examples:
       leveret ctl query_run shop.cart cart-7 contents
     """
-    query = _make_request_record(Query, name, args or "[]")
+    query = _make_request_record(Query, name, args if args and args != "null" else "[]")
     if not query.body.startswith(b"["):
         raise OperationError("refused", "the arguments of a query must be a JSON list, such as [7]")
     return await _publish_and_wait(context, await find_run(context, vhost, workflow, run), query)
@@ -311,6 +311,7 @@ async def discard_signal(
     history = await load_history(context, queue)
     if history.state not in {run_states.FAILURE, run_states.PAUSED}:
         raise OperationError("refused", f'the workflow run "{run}" is neither failed nor paused')
+    signal_id = signal_id.strip()
     if signal_id not in (event.key for event in history.events if isinstance(event, Signal)):
         raise OperationError(
             "not_found",
@@ -337,6 +338,7 @@ async def _find_open_run(context: NodeContext, vhost: str, workflow: str, run: s
 
 
 def _make_request_record(record_type: type[Signal | Query], name: str, value: str) -> Record:
+    name = name.strip()
     if not 0 < len(name) <= NAME_LENGTH_MAX:
         raise OperationError(
             "refused",

@@ -22,7 +22,8 @@ from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
 from leveret.task_protocol.histories import names, wire
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record, Restart, UnknownRecord
+from leveret.task_protocol.histories.records import Record, Restart, Retry, UnknownRecord
+from leveret.task_protocol.histories.timeline import Event, timeline
 
 if TYPE_CHECKING:
     from leveret.broker.queues.leader.queue_leader import QueueLeader
@@ -123,13 +124,14 @@ def is_run(context: NodeContext, queue: Queue) -> bool:
 
 
 async def find_run(context: NodeContext, vhost: str, workflow: str, run: str) -> Queue:
-    """Return the queue with the history of a run.
+    """Return the queue with the history of a run. Pasted names may have spaces around them.
 
     Raises:
         OperationError: there is no such run.
     """
     model = await read_catalog_requiring(context, vhost=vhost)
     queue = model.queue(vhost, names.history_queue_name(workflow, run))
+    queue = queue or model.queue(vhost, names.history_queue_name(workflow.strip(), run.strip()))
     if queue is None or not is_run(context, queue):
         raise OperationError(
             "not_found",
@@ -153,6 +155,27 @@ async def read_history_messages(
         stored += page
         first_sequence = page[-1].sequence + 1
     return stored
+
+
+async def load_history_with_past(context: NodeContext, queue: Queue) -> tuple[History, list[Event]]:
+    """Return the history of a run, and the steps that retries have made the run forget."""
+    history = History()
+    forgotten: list[Event] = []
+    remembered: list[Event] = []
+    """The steps as they were before the current series of retries."""
+    async for stored in paced(await read_history_messages(context, queue)):
+        record = stored.to_record()
+        if not isinstance(record, Retry):
+            remembered = []
+        elif not remembered:
+            remembered = [event for event in timeline(history) if event.step]
+        if not history.add(record):
+            continue
+        if isinstance(record, Restart):
+            forgotten = []
+        forgotten += (event for event in remembered if event.step not in history.steps)
+        remembered = [event for event in remembered if event.step in history.steps]
+    return history, sorted(forgotten, key=lambda event: event.at_ms)
 
 
 async def load_history(context: NodeContext, queue: Queue) -> History:

@@ -25,11 +25,12 @@ RETRIED_STEPS_MAX: Final = 250
 NEW_KEYS_HELP: Final = "Give the failed steps new idempotency keys, too."
 HAS_CLEANED_UP: Final = (
     "Runs that did further steps after their failure were skipped, because those may have undone "
-    "earlier steps, as a refund does. If that is no concern, include them with --after-clean-up."
+    "earlier steps, as a refund does."
 )
+CLEAN_UP_REMEDY: Final = "If that is no concern, include them with --after-clean-up."
 LACKS_CHILD: Final = (
     "Runs were skipped because their failed child run has expired, or you may not change it. "
-    "`retry_run` starts a child that has expired again."
+    "If you retry such a run by itself, an expired child starts again."
 )
 AfterCleanUp = Literal["skip", "continue", "repeat children"]
 """What to do with a run that did further steps after its failure."""
@@ -38,8 +39,8 @@ AfterCleanUp = Literal["skip", "continue", "repeat children"]
 class RetrySkipped(OperationError):
     """A run can't be retried in the way that the operator has chosen."""
 
-    def __init__(self, reason: str) -> None:
-        super().__init__("refused", reason)
+    def __init__(self, reason: str, remedy: str = "") -> None:
+        super().__init__("refused", reason, remedy=remedy)
 
 
 def require_kept_keys(context: NodeContext) -> None:
@@ -81,7 +82,7 @@ class RetryPlan:
     ) -> None:
         """Repeat the steps of a failure. cancel_id: the parent's cancel that has caused it."""
         if failure.has_cleaned_up and self._after_clean_up == "skip":
-            raise RetrySkipped(HAS_CLEANED_UP)
+            raise RetrySkipped(HAS_CLEANED_UP, CLEAN_UP_REMEDY)
         sent = self._begin(queue, history)
         if cancel_id or not failure.has_cleaned_up:
             sent.append(_reopen(history, cancel_id))

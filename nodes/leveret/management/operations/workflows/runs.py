@@ -13,7 +13,11 @@ import trio
 from leveret.actors import paced
 from leveret.broker.queues.messages import GetCounts
 from leveret.catalog.model import Binding, CatalogModel, Queue
-from leveret.management.operations.access_rules import ReadableQueueAccess, WorkflowRunAccess
+from leveret.management.operations.access_rules import (
+    ReadableQueueAccess,
+    WorkflowRunAccess,
+    may_use_queue,
+)
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
@@ -33,7 +37,7 @@ from leveret.task_protocol.histories.progress import StepGroup, Wait, group_step
 from leveret.task_protocol.histories.records import Ended, Paused
 from leveret.task_protocol.histories.timeline import Event, failure_reason, timeline
 
-from .history import find_run, is_run, load_history, read_history_messages
+from .history import find_run, is_run, load_history_with_past, read_history_messages
 from .times import local_run_times
 from .waiting import find_waits
 
@@ -119,6 +123,10 @@ class RunDetails(RunSummary, kw_only=True):
     groups: list[StepGroup] = []
     failed_steps: list[Event] = []
     """The first steps of `groups` that have failed."""
+    before_retry: list[Event] = []
+    """The latest steps that a retry has made the run forget. Their effects remain."""
+    may_change: bool = True
+    """Whether the user may signal, cancel, retry or resume the run."""
 
 
 @operation(
@@ -168,6 +176,7 @@ async def list_runs(
     count: Annotated[int, Option("How many runs to list; 0 lists all.")] = RUNS_WITH_REASON_MAX,
     *,
     waits_for: Literal["", "signal", "timer", "task", "child", "turn", "worker"] = "",
+    offset: Annotated[int, msgspec.Meta(ge=0)] = 0,
 ) -> list[RunSummary]:
     """List the runs of all workflows or of one workflow, newest first.
 
@@ -190,14 +199,16 @@ async def list_runs(
     found: list[tuple[Queue, RunSummary]] = []
     async for queue in paced(reversed(await history_queues(context, vhost, workflow or ""))):
         name, run = names.split_history_queue_name(queue.name)
-        if text.lower() not in run.lower():
+        if text.strip().lower() not in run.lower():
             continue
         listed = listed_run_state(model, queue)
         if not state or listed in wanted:
             row = RunSummary(vhost=vhost, workflow=name, run=run, queue=queue.name, state=listed)
             found.append((queue, row))
-            if len(found) == count and not waits_for:
+            if count and len(found) == offset + count and not waits_for:
                 break
+    if not waits_for:
+        del found[:offset]
     running = [(queue, row) for queue, row in found if row.state == run_states.RUNNING]
     asked = running[-RUNS_SEARCHED_MAX:] if waits_for else running[:RUNS_WITH_REASON_MAX]
     waits = await find_waits(context, [queue.uid for queue, _ in asked])
@@ -210,8 +221,7 @@ async def list_runs(
             if any(wait.kind == waits_for for wait in row.waits or ())
         ]
         found += [(queue, row) for queue, row in running if row.waits is None]
-        if count:
-            found = found[:count]
+        found = found[offset : offset + count if count else None]
     rows = {queue.uid: row for queue, row in found[:RUNS_WITH_TIMES_MAX]}
     replies, _ = await call_all_nodes(
         context, local_run_times, timeout_s=TIMES_TIMEOUT_S, uids=list(rows)
@@ -249,7 +259,8 @@ async def show_run(
     if count < 1:
         raise OperationError("refused", f"count must be at least 1, not {count}")
     queue = await find_run(context, vhost, workflow, run)
-    history = await load_history(context, queue)
+    workflow, run = names.split_history_queue_name(queue.name)
+    history, before_retry = await load_history_with_past(context, queue)
     events = timeline(history)
     groups = group_steps(events)[:count]
     counted = {(group.kind, group.name) for group in groups}
@@ -279,6 +290,8 @@ async def show_run(
         events=events[-count:],
         groups=groups,
         failed_steps=failed[:count],
+        before_retry=before_retry[-count:],
+        may_change=await may_use_queue(context, vhost, queue.name, "write"),
     )
     start_ms = history.start.at_ms if history.start else None
     end_ms = history.end_record.at_ms if history.end_record else None
@@ -337,7 +350,7 @@ async def _read_failure_reason(context: NodeContext, queue: Queue, state: str) -
     return ""
 
 
-@list_runs.command(without=("waits_for",))
+@list_runs.command(without=("waits_for", "offset"))
 def _print_runs(target: CommandTarget, reply: list[RunSummary]) -> None:
     # Scripts read the columns by position, so they get only the first four.
     columns = ("workflow", "run", "state", "reason", "started", "duration_s")
@@ -378,6 +391,11 @@ def _summary_lines(details: RunDetails) -> list[str]:
             f"{Count(details.earlier, 'earlier events')} "
             f"{agree(details.earlier, 'is', 'are')} not shown; see --count."
         )
+    lines += (
+        f"Before a retry, step {event.step} was done: {event.title}"
+        for event in details.before_retry
+        if event.state == "done" and event.key
+    )
     for event in details.waits_for:
         until = f" until {format_utc_time(event.due_ms)}" if event.due_ms else ""
         lines.append(f"Waiting in step {event.step}: {event.title}{until}")
