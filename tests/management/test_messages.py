@@ -136,7 +136,8 @@ async def test_dead_letters_go_to_where_they_died_and_the_others_stay(autojump_c
         moved = (await here.nodes[2].call("POST", "/api/queues/%2F/q/move", asked)).fields
         left = await here.api.get("/api/queues/%2F/q/peek")
 
-    assert ({"queues": ["orders", "invoices"], "last": None}, 2) == (origins, moved["messages"])
+    assert (["orders", "invoices"], None) == (origins["queues"], origins["last"])
+    assert ({"orders": [1, 4], "invoices": [2]}, 2) == (origins["sequences"], moved["messages"])
     assert ["invoices", None] == [one["headers"].get("x-first-death-queue") for one in left]
 
 

@@ -54,6 +54,7 @@ from leveret.management.operations.problem_state import ProblemState
 from leveret.management.operations.problems.listing import watch_problems
 from leveret.management.operations.registry import OPERATIONS
 from leveret.management.operations.sampling.depths import local_depths
+from leveret.management.operations.sampling.exchange_rates import sample_exchanges
 from leveret.management.operations.sampling.queue_history import QueueStatsHistory
 from leveret.management.operations.sampling.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.table import OperationTable
@@ -455,6 +456,9 @@ async def _run_broker(
                 nursery.start_soon(context.certificate_watcher.run, stack.clock.now_ms)
             nursery.start_soon(context.rates.run, services.now_ms, partial(local_depths, services))
             nursery.start_soon(context.queue_history.run)
+            nursery.start_soon(
+                sample_exchanges, context.exchange_rates, context.directory, context.rates
+            )
             nursery.start_soon(services.recorder.run)
             if services.recorder.spans is not None:
                 nursery.start_soon(export_spans, services.recorder.spans, config)

@@ -304,11 +304,9 @@ async def test_dead_letters_go_back_where_they_died(driver) -> None:
         visitor.click("failed")
         visitor.see("These are dead letters from orders, invoices (rejected).")
         visitor.click("Send all back")
-        visitor.see("5 messages can go back", "//dialog")
+        visitor.see("4 messages can go back", "//dialog")
         visitor.click("Send back")
-        visitor.see(
-            "2 messages went back to orders. 2 messages went back to invoices. 1 message stays here"
-        )
+        visitor.see("2 messages went back to orders. 2 messages went back to invoices.")
 
     async with (
         visited(driver) as here,

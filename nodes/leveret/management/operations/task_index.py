@@ -123,9 +123,9 @@ def _awaited_ids(header: bytes, octets: bytes) -> set[str]:
 def _is_parked(record: Record, queue: Queue) -> bool:
     """Return whether a message is a dead letter that hasn't returned to its own queue."""
     try:
-        return (
-            record.is_dead_letter
-            and HeaderEditor(record.header).get("x-first-death-queue") != queue.name
+        return record.is_dead_letter and all(
+            HeaderEditor(record.header).get(f"x-{which}-death-queue") != queue.name
+            for which in ("first", "last")
         )
     except AmqpError:
         return True

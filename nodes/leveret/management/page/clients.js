@@ -46,7 +46,7 @@ export function clientName({
 function PagedList({ kind, title, query, columns, keyOf, emptyText }) {
   const { name = "", page = "1", sort = "", down = "" } = query;
   const [rows] = useLive(
-    `/${kind}?${new URLSearchParams({ page, name, sort, sort_reverse: down === "1" })}`,
+    `/${kind}?${new URLSearchParams({ page, name, sort, sort_reverse: down === "1", match_product: true })}`,
   );
   const vhosts = useVhosts();
   const navigate = (changes) => {
@@ -105,17 +105,19 @@ const CONNECTION_COLUMNS = [
     isWideOnly: true,
     render: (connection) => formatSize(connection.send_oct),
   },
-  {
-    name: "Actions",
-    render: (connection) => html`<${CloseConnection} connection=${connection} />`,
-  },
 ];
 
-export const Connections = ({ query }) =>
-  html`<${PagedList} kind="connections" title="Connections" query=${query} columns=${CONNECTION_COLUMNS} keyOf=${(connection) => connection.name}
+const actionsColumn = (user) => ({
+  name: "Actions",
+  render: (connection) => html`<${CloseConnection} connection=${connection} user=${user} />`,
+});
+
+export const Connections = ({ query, user }) =>
+  html`<${PagedList} kind="connections" title="Connections" query=${query} columns=${[...CONNECTION_COLUMNS, actionsColumn(user)]} keyOf=${(connection) => connection.name}
     emptyText="No client is connected. Programs connect as they would to RabbitMQ, usually on port 5672." />`;
 
-function CloseConnection({ connection }) {
+function CloseConnection({ connection, user }) {
+  if (connection.user !== user.name && !user.tags.includes("administrator")) return null;
   const name = clientName(connection);
   const run = async ({ reason }) => {
     await request("DELETE", `/connections${encodePath(connection.name)}`, undefined, {
@@ -128,7 +130,7 @@ function CloseConnection({ connection }) {
     fields=${[{ name: "reason", label: "Reason", value: "Closed by an operator", hint: "The client gets this text" }]} />`;
 }
 
-export function Connection({ names: [, name] }) {
+export function Connection({ user, names: [, name] }) {
   const apiPath = `/connections${encodePath(name)}`;
   const [connection, channels] = useLive(apiPath, `${apiPath}/channels`);
   if (connection.error?.status === 404) {
@@ -137,7 +139,7 @@ export function Connection({ names: [, name] }) {
   return html`<${Loaded} response=${connection}>${(
     details,
   ) => html`<h1><${Name} value=${clientName(details)} /></h1>
-    <div class="bar"><${CloseConnection} connection=${details} /></div>
+    <div class="bar"><${CloseConnection} connection=${details} user=${user} /></div>
     <section><h2>Details</h2><${DetailList} entries=${[
       ["State", details.state],
       ["Protocol", details.protocol],

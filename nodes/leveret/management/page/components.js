@@ -12,6 +12,13 @@ import {
 import { formatNumber } from "./format.js";
 import { escapeHidden, splitHidden, toText } from "./values.js";
 
+const PAGE_SIZE = 100;
+/** In the fields of these names, a space at either end has a meaning. */
+const VERBATIM_FIELDS = [
+  ...["key", "routing_key", "payload"],
+  ...["pattern", "configure", "write", "read"],
+];
+
 /** Build a URL fragment from path segments, which may contain any character, and a query. */
 export function pageUrl(names, query = {}) {
   const entries = Object.entries(query).filter(([, value]) => value !== "" && value != null);
@@ -73,8 +80,28 @@ export function ErrorMessage({ error }) {
  * While the node can't respond, the last data stays on screen, so that form input isn't lost.
  */
 export function Loaded({ response, children }) {
+  if (isPastEnd(response)) return html`<${TurnBack} response=${response} />`;
   if (!response.error && response.data === undefined) return html`<p class="quiet">Loading …</p>`;
   return html`${!response.isRepeated && html`<${ErrorMessage} error=${response.error} />`}${response.data !== undefined && children(response.data)}`;
+}
+
+const isPastEnd = (response) => response.body?.error === "page_out_of_range";
+
+/** The last page of a list, according to the API's refusal of a later one. */
+function lastPage({ body }) {
+  const [, size, length] = /page size: (\d+), len: (\d+)/.exec(body.reason);
+  return Math.max(Math.ceil(length / size), 1);
+}
+
+/** Goes to a list's last page, after the list has become shorter. `pageKey` is in the URL. */
+function TurnBack({ response }) {
+  useEffect(() => {
+    const [path, search] = location.hash.split("?");
+    const query = new URLSearchParams(search);
+    query.set(response.pageKey ?? "page", lastPage(response));
+    location.replace(`${path}?${query}`);
+  }, [response.body.reason]);
+  return html`<p class="quiet">Loading …</p>`;
 }
 
 export const Empty = ({ children }) => html`<div class="empty">${children}</div>`;
@@ -150,6 +177,17 @@ export function Pagination({ result, onPage }) {
   </nav>`;
 }
 
+/** Shows a list that is loaded as a whole a page at a time. The child function gets the rows. */
+export function Paged({ rows, children }) {
+  const [wanted, setPage] = useState(1);
+  const pageCount = Math.ceil(rows.length / PAGE_SIZE);
+  const page = Math.min(wanted, pageCount);
+  const items = rows.slice((page - 1) * PAGE_SIZE, page * PAGE_SIZE);
+  const counts = { page_count: pageCount, page_size: PAGE_SIZE, filtered_count: rows.length };
+  return html`${children(items)}
+    <${Pagination} result=${{ ...counts, page, items }} onPage=${setPage} />`;
+}
+
 /** A search field that calls `onChange` once the user stops typing. */
 export function Filter({ label, value, onChange }) {
   const timer = useRef(0);
@@ -158,7 +196,7 @@ export function Filter({ label, value, onChange }) {
     if (document.activeElement !== input.current) input.current.value = value;
   }, [value]);
   const onInput = (event) => {
-    const text = event.target.value;
+    const text = event.target.value.trim();
     clearTimeout(timer.current);
     timer.current = setTimeout(() => onChange(text), 250);
   };
@@ -197,6 +235,18 @@ export function Field({
   </label>`;
 }
 
+/** Return a form's values. Typed lines are trimmed, as pasted names often bring spaces along. */
+function readForm(form) {
+  const isTrimmed = (input) =>
+    input.type === "text" &&
+    input.value !== input.defaultValue &&
+    !VERBATIM_FIELDS.includes(input.name);
+  const values = Object.fromEntries(new FormData(form));
+  for (const input of form.querySelectorAll("input[name]:enabled"))
+    if (isTrimmed(input)) values[input.name] = input.value.trim();
+  return values;
+}
+
 /**
  * A form that shows the error and keeps the input if `action` fails. `action` returns the success message.
  * `fields` is a list, or a function that builds the list from the current values.
@@ -217,10 +267,12 @@ export function Form({
   const [isBusy, setBusy] = useState(false);
   const onSubmit = async (event) => {
     event.preventDefault();
-    const values = Object.fromEntries(new FormData(event.target));
+    const values = readForm(event.target);
     setBusy(true);
     setError(null);
     try {
+      const blank = currentFields.find(({ name, isRequired }) => isRequired && values[name] === "");
+      if (blank) throw new Error(`Please fill in the field “${blank.label}”.`);
       const message = await action(values);
       onDone?.();
       if (message) showToast(message);
@@ -229,7 +281,7 @@ export function Form({
     }
     setBusy(false);
   };
-  const updateDraft = (event) => setDraft(Object.fromEntries(new FormData(event.currentTarget)));
+  const updateDraft = (event) => setDraft(readForm(event.currentTarget));
   const currentFields = typeof fields === "function" ? fields(draft) : fields;
   return html`<form onSubmit=${onSubmit} onInput=${updateDraft} onChange=${updateDraft}>
     ${children}
@@ -243,17 +295,40 @@ export function Form({
   </form>`;
 }
 
-/** A button that opens a confirmation dialog. `text` explains the effect, and `fields` are the inputs. */
+/** A dialog's form, which waits for the properties that `prepare` returns. */
+function DialogForm({ prepare, dialog, ...given }) {
+  const [prepared, setPrepared] = useState(prepare ? null : {});
+  useEffect(() => {
+    const closing = new AbortController();
+    prepare?.(closing.signal).then(setPrepared, (error) => setPrepared({ error }));
+    return () => closing.abort();
+  }, []);
+  useEffect(() => {
+    // The button that had the focus during the count is gone.
+    if (prepare) dialog.current?.querySelector("input, button:last-child")?.focus();
+  }, [prepared]);
+  if (prepared && !prepared.error) {
+    const { text, ...form } = { ...given, ...prepared };
+    return html`<${Form} ...${form}>${text && html`<p>${text}</p>`}</${Form}>`;
+  }
+  return html`${!prepared && html`<p role="status">Counting …</p>`}
+    <${ErrorMessage} error=${prepared?.error} />
+    <div class="buttons"><button type="button" onClick=${given.onCancel}>Cancel</button></div>`;
+}
+
+/**
+ * A button that opens a confirmation dialog. `text` explains the effect, and `fields` are the
+ * inputs. `prepare` runs when the dialog opens, to fix what the action will touch. It returns
+ * `text`, `action` and other properties of the form.
+ */
 export function DialogButton({
   label,
   title = label,
-  text,
   fields = [],
   submitLabel = label,
   isDangerous,
-  action,
   ariaLabel,
-  preview,
+  ...form
 }) {
   const [isOpen, setOpen] = useState(false);
   const dialog = useRef(null);
@@ -271,9 +346,8 @@ export function DialogButton({
       isOpen &&
       html`<dialog ref=${dialog} onClose=${onClose} aria-labelledby=${headingId}>
       <h2 id=${headingId}>${title}</h2>
-      <${Form} fields=${fields} submitLabel=${submitLabel} isDangerous=${isDangerous} action=${action} preview=${preview} onDone=${close} onCancel=${close}>
-        ${text && html`<p>${text}</p>`}
-      </${Form}>
+      <${DialogForm} ...${form} fields=${fields} submitLabel=${submitLabel}
+        dialog=${dialog} isDangerous=${isDangerous} onDone=${close} onCancel=${close} />
     </dialog>`
     }`;
 }

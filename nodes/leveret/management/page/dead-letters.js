@@ -6,6 +6,7 @@ import { useLive } from "./live.js";
 import { SendBack } from "./messages.js";
 import { Empty, Link, Loaded, Table } from "./components.js";
 import { useVhosts, VHOST_COLUMN, visibleColumns } from "./queues.js";
+import { useRights } from "./rights.js";
 import { formatNumber } from "./format.js";
 
 const sourceLinks = ({ vhost, dead_letters_of: names }) =>
@@ -13,6 +14,12 @@ const sourceLinks = ({ vhost, dead_letters_of: names }) =>
     (name, index) =>
       html`${index > 0 && ", "}<${Link} key=${name} to=${["queues", vhost, name]} name=${name} />`,
   );
+
+function SendBackIfAllowed({ queue }) {
+  const rights = useRights(`/queues${encodePath(queue.vhost, queue.name)}`);
+  const name = `Send all back from ${queue.name}`;
+  return rights.read && html`<${SendBack} queue=${queue} name=${name} />`;
+}
 
 const COLUMNS = [
   {
@@ -25,9 +32,7 @@ const COLUMNS = [
   { name: "They come from", isLong: true, render: sourceLinks },
   {
     name: "Actions",
-    render: (queue) =>
-      queue.messages_ready > 0 &&
-      html`<${SendBack} queue=${queue} name=${`Send all back from ${queue.name}`} />`,
+    render: (queue) => queue.messages_ready > 0 && html`<${SendBackIfAllowed} queue=${queue} />`,
   },
 ];
 

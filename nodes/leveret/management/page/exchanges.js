@@ -23,6 +23,7 @@ import {
 } from "./components.js";
 import { parseJsonObject, publish, publishFields, TemplateSelect } from "./publish.js";
 import { useVhosts, VHOST_COLUMN, vhostField, visibleColumns } from "./queues.js";
+import { useRights } from "./rights.js";
 import { formatRate, pluralize } from "./format.js";
 import { toText } from "./values.js";
 
@@ -130,20 +131,26 @@ export function Exchanges({ query }) {
         : html`<${Empty}><p>No exchange has “${name}” in its name. <a href=${pageUrl(["exchanges"])}>Show all exchanges</a></p></${Empty}>`}</${Loaded}>`;
 }
 
-export function Exchange({ names: [, vhost, pathName] }) {
+export function Exchange({ names: [, vhost, pathName], query }) {
   const apiPath = `/exchanges${encodePath(vhost, pathName)}`;
   const [exchange, outgoing, incoming] = useLive(
     apiPath,
-    `${apiPath}/bindings/source?page=1`,
-    `${apiPath}/bindings/destination?page=1`,
+    `${apiPath}/bindings/source?${new URLSearchParams({ page: query.to ?? 1 })}`,
+    `${apiPath}/bindings/destination?${new URLSearchParams({ page: query.from ?? 1 })}`,
   );
+  const rights = useRights(apiPath);
+  const pager = (pageKey, result) => {
+    const turn = (page) =>
+      (location.hash = pageUrl(["exchanges", vhost, pathName], { ...query, [pageKey]: page }));
+    return html`<${Pagination} result=${result} onPage=${turn} />`;
+  };
   if (exchange.error?.status === 404) {
     return html`<h1><${Name} value=${pathName} /></h1><${Empty}><p>This exchange does not exist, or was deleted. <${Link} to=${["exchanges"]}>See all exchanges</${Link}></p></${Empty}>`;
   }
   return html`<${Loaded} response=${exchange}>${(details) => {
     const isBuiltIn = details.name === "" || details.name.startsWith("amq.");
     return html`<h1><${Name} value=${displayName(details.name)} />${vhost !== "/" && html` <small>in <${Name} value=${vhost} /></small>`}</h1>
-      ${!isBuiltIn && html`<div class="bar"><${DeleteExchange} exchange=${details} apiPath=${apiPath} bindingCount=${outgoing.data?.total_count ?? 0} /></div>`}
+      ${!isBuiltIn && rights.configure && html`<div class="bar"><${DeleteExchange} exchange=${details} apiPath=${apiPath} bindingCount=${outgoing.data?.total_count ?? 0} /></div>`}
       <section><h2>Details</h2><${DetailList} entries=${[
         ["Type", details.type],
         ["Virtual host", details.vhost],
@@ -153,21 +160,30 @@ export function Exchange({ names: [, vhost, pathName] }) {
       ]} /></section>
       <${ExchangeBalance} exchange=${details} />
       <${RouteTester} apiPath=${apiPath} />
-      <section><h2>Sends messages to</h2><${Loaded} response=${outgoing}>${(rows) => html`<${Bindings} bindings=${rows} exchange=${details} />`}</${Loaded}>
-        ${details.name !== "" && html`<${AddBinding} exchange=${details} />`}</section>
-      ${
-        incoming.data?.items.length > 0 &&
+      <section><h2>Sends messages to</h2><${Loaded} response=${{ ...outgoing, pageKey: "to" }}>${(
+        rows,
+      ) =>
+        html`<${Bindings} bindings=${rows} exchange=${details} mayUnbind=${rights.read} />
+        ${pager("to", rows)}`}</${Loaded}>
+        ${details.name !== "" && rights.read && html`<${AddBinding} exchange=${details} />`}</section>
+      <${Loaded} response=${{ ...incoming, pageKey: "from" }}>${(rows) =>
+        rows.items.length > 0 &&
         html`<section><h2>Gets messages from</h2>
-        <ul>${incoming.data.items.map((binding) => html`<li key=${encodePath(binding.source, binding.properties_key)}><${ExchangeLink} vhost=${vhost} name=${binding.source} /> <${Name} value=${binding.routing_key} /></li>`)}</ul></section>`
-      }
+        <ul>${rows.items.map(renderSource)}</ul>${pager("from", rows)}</section>`}</${Loaded}>
       ${
         !details.internal &&
+        rights.write &&
         html`<section><h2>Publish</h2>
         <${Form} submitLabel="Publish" fields=${[{ name: "key", label: "Routing key" }, ...publishFields]}
           action=${({ key, ...message }) => publish(vhost, details.name, key, message)}><${TemplateSelect} /></${Form}></section>`
       }`;
   }}</${Loaded}>`;
 }
+
+const renderSource = ({ vhost, source, routing_key: key, properties_key: id }) =>
+  html`<li key=${encodePath(source, id)}>
+    <${ExchangeLink} vhost=${vhost} name=${source} /> <${Name} value=${key} />
+  </li>`;
 
 function DeleteExchange({ exchange, apiPath, bindingCount }) {
   const run = async () => {
@@ -232,7 +248,7 @@ function RouteReason({
   return `for example: an exchange of the type ${type} distributes messages among its bindings`;
 }
 
-function Bindings({ bindings, exchange }) {
+function Bindings({ bindings, exchange, mayUnbind }) {
   if (exchange.name === "")
     return html`<p class="quiet">The default exchange sends each message to the queue that has the routing key as its name.</p>`;
   if (!bindings.items.length)
@@ -263,8 +279,7 @@ function Bindings({ bindings, exchange }) {
         text=${withNames`${binding.destination} will get no more messages from ${binding.source} with the routing key “${binding.routing_key}”.`} />`,
     },
   ];
-  return html`<${Table} label="Bindings" columns=${columns} rows=${bindings.items} keyOf=${(binding) => encodePath(binding.destination_type, binding.destination, binding.properties_key)} />
-    ${bindings.total_count > bindings.items.length && html`<p class="quiet">The table shows the first ${bindings.items.length} of ${bindings.total_count} bindings.</p>`}`;
+  return html`<${Table} label="Bindings" columns=${mayUnbind ? columns : columns.slice(0, -1)} rows=${bindings.items} keyOf=${(binding) => encodePath(binding.destination_type, binding.destination, binding.properties_key)} />`;
 }
 
 function AddBinding({ exchange }) {

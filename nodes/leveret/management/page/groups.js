@@ -5,9 +5,10 @@ import { encodePath, request } from "./api.js";
 import { Badge, DialogButton, Name, showToast, Table, withNames } from "./components.js";
 import { formatDuration, formatNumber } from "./format.js";
 import { useLive } from "./live.js";
+import { announceChange } from "./messages.js";
 
 /** Shows the largest and the paused groups, or nothing if the queue has none. */
-export function MessageGroups({ apiPath }) {
+export function MessageGroups({ apiPath, rights }) {
   const [groups] = useLive(`${apiPath}/groups`);
   if (!groups.data?.length) return null;
   const columns = [
@@ -28,7 +29,7 @@ export function MessageGroups({ apiPath }) {
       name: "Actions",
       render: (row) =>
         row.group &&
-        html`<${GroupActions} row=${row} groupPath=${`${apiPath}/groups${encodePath(row.group)}`} />`,
+        html`<${GroupActions} row=${row} rights=${rights} groupPath=${`${apiPath}/groups${encodePath(row.group)}`} />`,
     },
   ];
   return html`<section><h2>Largest message groups</h2>
@@ -36,16 +37,19 @@ export function MessageGroups({ apiPath }) {
   </section>`;
 }
 
-function GroupActions({ row, groupPath }) {
+function GroupActions({ row, rights, groupPath }) {
   const togglePause = () =>
     request(row.is_paused ? "DELETE" : "PUT", `${groupPath}/paused`).catch((error) =>
       showToast(error.message),
     );
   const purge = async () => {
     await request("DELETE", `${groupPath}/contents`);
+    announceChange();
     return withNames`The messages of group ${row.group} were deleted.`;
   };
-  return html`<button type="button" onClick=${togglePause}>${row.is_paused ? "Resume" : "Pause"}</button>
+  const pauseLabel = row.is_paused ? "Resume" : "Pause";
+  const pause = html`<button type="button" onClick=${togglePause}>${pauseLabel}</button>`;
+  return html`${rights.configure && pause}
     ${" "}<${DialogButton} label="Purge" title=${withNames`Purge group ${row.group}?`} submitLabel="Delete the messages" isDangerous action=${purge}
       text="The group's ready messages, and a retry that holds it up, will be deleted permanently. Consumers keep those that they have not acknowledged yet." />`;
 }

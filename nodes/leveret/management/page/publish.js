@@ -2,6 +2,8 @@
 
 import { html, useEffect, useRef, useState } from "./html.js";
 import { encodePath, exchangePathName, request, userName } from "./api.js";
+import { toBase64 } from "./body.js";
+import { announceChange } from "./messages.js";
 import { parseJson } from "./values.js";
 
 const STORAGE_KEY = "leveret-published";
@@ -9,6 +11,14 @@ const RECENT_MAX = 10;
 /** Longer messages aren't saved as recent messages. */
 const STORED_LENGTH_MAX = 20_000;
 const LABEL_MAX = 60;
+
+/** As base64, a file of this size fits into one request. */
+const FILE_BYTES_MAX = 14_000_000;
+const PROPERTIES = [
+  ...["content_type", "content_encoding", "delivery_mode", "priority", "correlation_id"],
+  ...["reply_to", "expiration", "message_id", "timestamp", "type", "user_id", "app_id"],
+  "cluster_id",
+];
 
 const SAMPLES = {
   "JSON order": {
@@ -23,8 +33,9 @@ const SAMPLES = {
   "With a delay of a minute": { payload: "Tea is ready", headers: '{"x-delay": 60000}' },
 };
 
-export const publishFields = [
+const textFields = [
   { name: "payload", label: "Body", type: "textarea", value: "Hello" },
+  { name: "is_base64", label: "The body is written in base64", type: "checkbox" },
   { name: "content_type", label: "Content type", hint: "Optional, for example application/json" },
   {
     name: "headers",
@@ -34,12 +45,21 @@ export const publishFields = [
     hint: 'Optional JSON, for example {"tenant": "north"}',
   },
   {
+    name: "properties",
+    label: "Other properties",
+    type: "textarea",
+    rows: 2,
+    hint: 'Optional JSON, for example {"priority": 5, "message_id": "m-1", "reply_to": "answers"}',
+  },
+  {
     name: "is_persistent",
     label: "Persistent: the message survives a restart",
     type: "checkbox",
     value: true,
   },
 ];
+const fileField = { name: "file", label: "Or send a file as the body", type: "file" };
+export const publishFields = [...textFields.slice(0, 2), fileField, ...textFields.slice(2)];
 
 /** Parse user input as a JSON object. Empty input gives an empty object. */
 export function parseJsonObject(text, name) {
@@ -89,7 +109,7 @@ export function TemplateSelect() {
   useEffect(() => {
     const { form } = select.current;
     const saveDraft = () => {
-      draft.current = publishFields.map(
+      draft.current = textFields.map(
         ({ name, type }) => form.elements[name][type === "checkbox" ? "checked" : "value"],
       );
     };
@@ -109,9 +129,10 @@ export function TemplateSelect() {
   }, []);
   const fillForm = ({ target: { form, value } }) => {
     const selected = value && JSON.parse(value);
-    publishFields.forEach(({ name, type }, index) => {
+    form.elements.file.value = "";
+    textFields.forEach(({ name, type }, index) => {
       const fieldValue = selected
-        ? (selected[name] ?? (type === "checkbox" || ""))
+        ? (selected[name] ?? (name === "is_persistent" || ""))
         : draft.current[index];
       form.elements[name][type === "checkbox" ? "checked" : "value"] = fieldValue;
     });
@@ -131,20 +152,45 @@ export function TemplateSelect() {
   </select></label>`;
 }
 
+/** Parse headers. Numbers keep their spelling, so that `1.0` arrives as a float. */
+function parseHeaders(text) {
+  parseJsonObject(text, "Headers");
+  return JSON.parse(text.trim() || "{}", (_, value, { source } = {}) =>
+    typeof value === "number" && source ? JSON.rawJSON(source) : value,
+  );
+}
+
+function parseProperties(text) {
+  const properties = parseJsonObject(text, "Other properties");
+  const unknown = Object.keys(properties).find((name) => !PROPERTIES.includes(name));
+  if (unknown === undefined) return properties;
+  throw new Error(`There is no property “${unknown}”. Use ${PROPERTIES.join(", ")}.`);
+}
+
+async function encodeBody({ payload, is_base64: isBase64, file }) {
+  if (file.size > FILE_BYTES_MAX) throw new Error("The page can publish at most 14 MB.");
+  if (file.name) {
+    const bytes = new Uint8Array(await file.arrayBuffer());
+    return { payload: toBase64(bytes), payload_encoding: "base64" };
+  }
+  if (isBase64) return { payload: payload.replace(/\s/g, ""), payload_encoding: "base64" };
+  return { payload, payload_encoding: "string" };
+}
+
 export async function publish(vhost, exchange, key, message) {
-  const { payload, content_type, headers, is_persistent } = message;
+  const { file, ...typed } = message;
   const properties = {
-    headers: parseJsonObject(headers, "Headers"),
-    delivery_mode: is_persistent ? 2 : 1,
+    headers: parseHeaders(typed.headers),
+    delivery_mode: typed.is_persistent ? 2 : 1,
+    ...(typed.content_type && { content_type: typed.content_type }),
+    ...parseProperties(typed.properties),
   };
-  if (content_type) properties.content_type = content_type;
   const { routed } = await request(
     "POST",
     `/exchanges${encodePath(vhost, exchangePathName(exchange))}/publish`,
     {
       routing_key: key,
-      payload,
-      payload_encoding: "string",
+      ...(await encodeBody(message)),
       properties,
     },
   );
@@ -152,7 +198,12 @@ export async function publish(vhost, exchange, key, message) {
     throw new Error(
       `The message was dropped, because no queue is bound to this exchange with a matching key for “${key}”.`,
     );
-  saveRecent({ payload, content_type, headers, is_persistent: Boolean(is_persistent) });
+  const flags = {
+    is_persistent: Boolean(typed.is_persistent),
+    is_base64: Boolean(typed.is_base64),
+  };
+  if (!file.name) saveRecent({ ...typed, ...flags });
+  announceChange();
   dispatchEvent(new Event("leveret-published"));
   return "The message was published.";
 }

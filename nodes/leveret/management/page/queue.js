@@ -7,7 +7,8 @@ import { Chart } from "./charts.js";
 import { Diagnosis } from "./diagnosis.js";
 import { MessageGroups } from "./groups.js";
 import { recordSample, seedHistory, useLive } from "./live.js";
-import { Messages, moveAll } from "./messages.js";
+import { announceChange, Messages, moveSelection } from "./messages.js";
+import { useRights } from "./rights.js";
 import {
   DetailList,
   DialogButton,
@@ -16,6 +17,7 @@ import {
   Link,
   Loaded,
   Name,
+  Paged,
   pageUrl,
   showToast,
   Table,
@@ -39,6 +41,7 @@ import { toText } from "./values.js";
 export function Queue({ user, names: [, vhost, name] }) {
   const apiPath = `/queues${encodePath(vhost, name)}`;
   const [queue, bindings] = useLive(apiPath, `${apiPath}/bindings`);
+  const rights = useRights(apiPath);
   const heading = html`<h1><${Name} value=${name} />${vhost !== "/" && html` <small>in <${Name} value=${vhost} /></small>`}</h1>`;
   const auditLink = html`<${AuditLink} user=${user} text=${`queue=${name}`}>Who purged or deleted this queue?</${AuditLink}>`;
   if (queue.error?.status === 404) {
@@ -52,24 +55,86 @@ export function Queue({ user, names: [, vhost, name] }) {
       ${
         details.exclusive
           ? html`<p class="quiet">Only the connection that declared this queue can read or change it.</p>`
-          : html`<${QueueActions} queue=${details} apiPath=${apiPath} bindingCount=${explicitBindings.length} />`
+          : html`<${QueueActions} queue=${details} apiPath=${apiPath} rights=${rights} bindingCount=${explicitBindings.length} />`
       }
       <${QueueStats} queue=${details} apiPath=${apiPath} />
       ${auditLink}
       ${details.type === "stream" && html`<${ClientsOfStream} stream=${details} />`}
-      ${details.type !== "stream" && !details.exclusive && html`<${MessageGroups} apiPath=${apiPath} />`}
+      ${details.type !== "stream" && !details.exclusive && rights.read && html`<${MessageGroups} apiPath=${apiPath} rights=${rights} />`}
       ${!details.system && html`<${Diagnosis} apiPath=${apiPath} />`}
-      ${!details.exclusive && html`<${Messages} queue=${details} apiPath=${apiPath} />`}
-      <section><h2>Publish to this queue</h2>
-        <${Form} fields=${publishFields} submitLabel="Publish" action=${(values) => publish(vhost, "", name, values)}><${TemplateSelect} /></${Form}>
-      </section>
+      ${!details.exclusive && rights.read && html`<${Messages} queue=${details} apiPath=${apiPath} />`}
+      ${rights.publish && html`<${Publish} vhost=${vhost} name=${name} />`}
       <section><h2>Consumers</h2><${Consumers} consumers=${details.consumer_details} /></section>
-      <section><h2>Bindings</h2><${Bindings} bindings=${explicitBindings} name=${name} /></section>
+      <section><h2>Bindings</h2><${Bindings} bindings=${explicitBindings} name=${name} mayUnbind=${rights.write} /></section>
     `}</${Loaded}>`;
 }
 
-function QueueActions({ queue, apiPath, bindingCount }) {
-  const { name, vhost } = queue;
+const Publish = ({ vhost, name }) => html`<section><h2>Publish to this queue</h2>
+  <${Form} fields=${publishFields} submitLabel="Publish"
+    action=${(values) => publish(vhost, "", name, values)}><${TemplateSelect} /></${Form}>
+</section>`;
+
+const scopeText = ({ is_complete: isComplete }) =>
+  isComplete
+    ? " Messages that arrive from now on stay."
+    : " These are only the first messages. Repeat this for the others.";
+
+function MoveButton({ queue, apiPath }) {
+  const prepare = async () => {
+    const selection = await get(`${apiPath}/selection`);
+    const { ready } = selection;
+    if (!ready) throw new Error("No messages are ready in this queue.");
+    const action = ({ destination, count }) => {
+      const limit = count === "" ? ready : Math.min(Number(count), ready);
+      if (limit < 1) throw new Error("The maximum number of messages must be at least 1.");
+      return moveSelection(apiPath, selection, destination, limit);
+    };
+    return {
+      text: [
+        systemWarning(queue),
+        `This queue has ${pluralize(ready, "message")} to move. They keep their order, `,
+        "and none is lost or doubled if something fails on the way.",
+        scopeText(selection),
+      ],
+      fields: [
+        { name: "destination", label: "To queue", isRequired: true },
+        { name: "count", label: "Maximum number of messages", type: "number", value: ready },
+      ],
+      action,
+    };
+  };
+  return html`<${DialogButton} label="Move messages" submitLabel="Move" prepare=${prepare}
+    title=${withNames`Move messages from ${queue.name}`} />`;
+}
+
+function PurgeButton({ queue, apiPath }) {
+  const prepare = async () => {
+    const selection = await get(`${apiPath}/selection`);
+    const { bounds, queue_id } = selection;
+    const countText = pluralize(selection.messages, "message");
+    const unacked = queue.messages_unacknowledged;
+    const action = async () => {
+      const { messages } = await request("POST", `${apiPath}/purge`, { bounds, queue_id });
+      announceChange();
+      const verb = messages === 1 ? "was" : "were";
+      return withNames`${pluralize(messages, "message")} of ${queue.name} ${verb} deleted.`;
+    };
+    const text = [
+      systemWarning(queue),
+      `${countText} will be deleted permanently.`,
+      scopeText(selection),
+      unacked > 0 &&
+        ` Consumers keep the ${formatNumber(unacked)} that they have not acknowledged yet.`,
+      queue.balance?.present_by_state?.delayed > 0 && " Delayed messages and waiting retries stay.",
+    ];
+    return { text, action, submitLabel: `Delete ${countText}` };
+  };
+  return html`<${DialogButton} label="Purge" isDangerous prepare=${prepare}
+    title=${withNames`Purge ${queue.name}?`} />`;
+}
+
+function QueueActions({ queue, apiPath, rights, bindingCount }) {
+  const { name } = queue;
   const isPaused = queue.state === "paused";
   const togglePause = async () => {
     const action = isPaused ? "resume" : "pause";
@@ -84,42 +149,37 @@ function QueueActions({ queue, apiPath, bindingCount }) {
       showToast(error.message);
     }
   };
-  const purge = async () => {
-    await request("DELETE", `${apiPath}/contents`);
-    return withNames`The messages of ${name} were deleted.`;
-  };
   const remove = async () => {
-    await request("DELETE", apiPath);
+    // Don't delete messages or cancel consumers if the dialog has said that there are none.
+    const conditions = new URLSearchParams({
+      "if-empty": isEmpty(queue),
+      "if-unused": queue.consumers === 0 && !queue.system,
+    });
+    await request("DELETE", `${apiPath}?${conditions}`).catch((error) => {
+      if (!/ (not empty|in use)\.$/.test(error.message)) throw error;
+      throw new Error("The queue was not deleted, because it now has messages or consumers.");
+    });
     location.hash = pageUrl(["queues"]);
     return withNames`Queue ${name} was deleted.`;
   };
-  const unacked = queue.messages_unacknowledged;
-  const purgeText = pluralize(queue.messages == null ? null : queue.messages - unacked, "message");
   const messagesText =
     queue.messages == null
       ? "all its messages"
       : `${pluralize(queue.messages, "message")}${queue.system ? "" : " (not counting delayed ones)"}`;
+  const pauseLabel = isPaused ? "Resume" : "Pause";
   return html`<div class="bar">
-    <button type="button" onClick=${togglePause}>${isPaused ? "Resume" : "Pause"}</button>
+    ${rights.configure && html`<button type="button" onClick=${togglePause}>${pauseLabel}</button>`}
     ${
+      rights.read &&
       queue.type !== "stream" &&
-      html`<${DialogButton} label="Move messages" title=${withNames`Move messages from ${name}`} submitLabel="Move"
-      text=${[systemWarning(queue), `This queue has ${pluralize(queue.messages_ready, "message")} to move. They keep their order, and none is lost or doubled if something fails on the way.`]}
-      fields=${[
-        { name: "destination", label: "To queue", isRequired: true },
-        {
-          name: "count",
-          label: "Maximum number of messages",
-          type: "number",
-          value: queue.messages_ready,
-        },
-      ]}
-      action=${(values) => moveAll(vhost, name, values.destination, Number(values.count))} />`
+      html`<${MoveButton} queue=${queue} apiPath=${apiPath} />
+        <${PurgeButton} queue=${queue} apiPath=${apiPath} />`
     }
-    <${DialogButton} label="Purge" title=${withNames`Purge ${name}?`} submitLabel=${`Delete ${purgeText}`} isDangerous action=${purge}
-      text=${[systemWarning(queue), `${purgeText} will be deleted permanently.${unacked ? ` Consumers keep the ${formatNumber(unacked)} that they have not acknowledged yet.` : ""}${queue.balance?.present_by_state?.delayed ? " Delayed messages and waiting retries stay." : ""}`]} />
-    <${DialogButton} label="Delete" title=${withNames`Delete queue ${name}?`} submitLabel="Delete the queue" isDangerous action=${remove}
-      text=${[systemWarning(queue), `${isEmpty(queue) ? "The queue is empty. It will be deleted permanently" : `The queue will be deleted permanently, with ${messagesText}`}${bindingCount ? `, and with ${pluralize(bindingCount, "binding")}` : ""}.${queue.consumers ? ` ${pluralize(queue.consumers, "consumer")} will be cancelled.` : ""}`]} />
+    ${
+      rights.configure &&
+      html`<${DialogButton} label="Delete" title=${withNames`Delete queue ${name}?`} submitLabel="Delete the queue" isDangerous action=${remove}
+      text=${[systemWarning(queue), `${isEmpty(queue) ? "The queue is empty. It will be deleted permanently" : `The queue will be deleted permanently, with ${messagesText}`}${bindingCount ? `, and with ${pluralize(bindingCount, "binding")}` : ""}.${queue.consumers ? ` ${pluralize(queue.consumers, "consumer")} will be cancelled.` : ""}`]} />`
+    }
   </div>`;
 }
 
@@ -208,7 +268,18 @@ function Consumers({ consumers }) {
   return html`<${Table} label="Consumers" columns=${columns} rows=${consumers} keyOf=${key} />`;
 }
 
-function Bindings({ bindings, name }) {
+function Unbind({ binding }) {
+  const { vhost, source, destination, routing_key: key, properties_key: id } = binding;
+  const run = async () => {
+    await request("DELETE", `/bindings${encodePath(vhost, "e", source, "q", destination, id)}`);
+    return withNames`The binding from ${source} was removed.`;
+  };
+  const text = withNames`This binding from ${source} with the routing key “${key}” will be gone.`;
+  return html`<${DialogButton} label="Unbind" ariaLabel=${`Unbind ${source} ${key}`} isDangerous
+    title="Remove this binding?" submitLabel="Remove it" action=${run} text=${text} />`;
+}
+
+function Bindings({ bindings, name, mayUnbind }) {
   if (!bindings.length)
     return html`<p class="quiet">No exchange leads to this queue. Programs can still publish to it: with the default exchange, and the routing key <code>${name}</code>.</p>`;
   const columns = [
@@ -220,8 +291,13 @@ function Bindings({ bindings, name }) {
     { name: "Routing key", render: (binding) => binding.routing_key },
     {
       name: "Arguments",
+      isWideOnly: true,
       render: (binding) => (Object.keys(binding.arguments).length ? toText(binding.arguments) : ""),
     },
   ];
-  return html`<${Table} label="Bindings" columns=${columns} rows=${bindings} keyOf=${(binding) => encodePath(binding.source, binding.properties_key)} />`;
+  if (mayUnbind)
+    columns.push({ name: "Actions", render: (binding) => html`<${Unbind} binding=${binding} />` });
+  const keyOf = (binding) => encodePath(binding.source, binding.properties_key);
+  return html`<${Paged} rows=${bindings}>${(rows) =>
+    html`<${Table} label="Bindings" columns=${columns} rows=${rows} keyOf=${keyOf} />`}</${Paged}>`;
 }

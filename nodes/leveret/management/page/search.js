@@ -3,8 +3,8 @@
 import { html, useEffect, useRef, useState } from "./html.js";
 import { encodePath, get, request } from "./api.js";
 import { Message } from "./messages.js";
-import { DialogButton, ErrorMessage, Form, Link, withNames } from "./components.js";
-import { systemWarning } from "./queues.js";
+import { DialogButton, ErrorMessage, Form, Link, showToast, withNames } from "./components.js";
+import { systemWarning, useVhosts } from "./queues.js";
 import { formatNumber, pluralize } from "./format.js";
 
 const SHOWN_MATCHES_MAX = 20;
@@ -18,14 +18,17 @@ const CRITERIA = [
   { name: "smaller_than", label: "Smaller than" },
 ];
 
+/** The fields with which another request matches no messages that the search didn't count. */
+const scopeOf = ({ until, now_ms, queue_id }) => ({ until, now_ms, queue_id });
+
 /** Search one queue with as many requests as it takes, and yield the totals after each. */
 async function* searchQueue({ vhost, name }, params) {
-  let total = { messages: [], matched: 0, changed: 0, scanned: 0, after: 0, until: params.until };
+  let total = { messages: [], matched: 0, changed: 0, scanned: 0, after: 0 };
   do {
     const body = {
+      ...(total.queue_id && scopeOf(total)),
       ...params,
       after: total.after,
-      until: total.until,
       count: SHOWN_MATCHES_MAX - total.messages.length,
     };
     const result = await request("POST", `/queues${encodePath(vhost, name)}/search`, body);
@@ -42,20 +45,26 @@ async function* searchQueue({ vhost, name }, params) {
 export function Search({ query }) {
   const [state, setState] = useState(null);
   const latestSearch = useRef(0);
-  useEffect(() => () => void latestSearch.current++, []);
+  const vhosts = useVhosts();
+  useEffect(() => {
+    setState(null);
+    return () => void latestSearch.current++;
+  }, [query.queue, query.vhost]);
   const run = async (values) => {
     const searchId = ++latestSearch.current;
-    const { queue: queueName, ...criteria } = values;
-    if (!Object.values(criteria).some((value) => value.trim()))
+    setState(null);
+    const { queue: queueName, vhost, ...criteria } = values;
+    if (!Object.values(criteria).some(Boolean))
       throw new Error("Please fill in at least one criterion.");
+    const columns = "name,vhost,type,exclusive,messages,system";
     const allQueues = await get(
-      `/queues?columns=name,vhost,type,exclusive,messages,system&system=${Boolean(queueName.trim())}`,
+      `/queues${vhost ? encodePath(vhost) : ""}?columns=${columns}&system=${Boolean(queueName)}`,
     );
+    if (searchId !== latestSearch.current) return;
     const queues = allQueues.filter((item) =>
-      queueName.trim() ? item.name === queueName.trim() : item.messages !== 0 && !item.exclusive,
+      queueName ? item.name === queueName : item.messages !== 0 && !item.exclusive,
     );
-    if (queueName.trim() && !queues.length)
-      throw new Error(`There is no queue “${queueName.trim()}”.`);
+    if (queueName && !queues.length) throw new Error(`There is no queue “${queueName}”.`);
     const results = [];
     const showResults = (isDone) => setState({ values, criteria, results: [...results], isDone });
     for (const queue of queues) {
@@ -67,8 +76,9 @@ export function Search({ query }) {
           showResults(false);
         }
       } catch (error) {
+        if (searchId !== latestSearch.current) return;
         if (error.status === 400) throw error;
-        if (queueName.trim() || error.status !== 401)
+        if (queueName || error.status !== 401)
           results[index] = { queue, error, scanned: 0, matched: 0 };
       }
     }
@@ -79,6 +89,14 @@ export function Search({ query }) {
     setState({ ...state, isStopped: true });
   };
   const sum = (key) => state.results.reduce((total, item) => total + item[key], 0);
+  const choices = [...new Set([...vhosts, query.vhost].filter(Boolean))];
+  const vhostField = {
+    name: "vhost",
+    label: "Virtual host",
+    type: "select",
+    value: query.vhost ?? "",
+    options: [["", "all"], ...choices.map((name) => [name, name])],
+  };
   const fields = [
     {
       name: "queue",
@@ -86,10 +104,11 @@ export function Search({ query }) {
       value: query.queue,
       hint: "Leave it empty to search all queues and streams, except system queues",
     },
+    ...(query.vhost || choices.length > 1 ? [vhostField] : []),
     ...CRITERIA,
   ];
   return html`<h1>Search in queues</h1>
-    <section class="criteria"><${Form} fields=${fields} submitLabel="Search" action=${run} /></section>
+    <section class="criteria"><${Form} key=${JSON.stringify(query)} fields=${fields} submitLabel="Search" action=${run} /></section>
     ${
       state &&
       html`<p role="status">${pluralize(sum("matched"), "message matches", "messages match")}, of ${formatNumber(sum("scanned"))} in ${pluralize(state.results.length, "queue")}${state.isDone ? "." : " so far."}
@@ -98,25 +117,36 @@ export function Search({ query }) {
     ${state?.results.filter((item) => item.matched || item.error).map((item) => html`<${Matches} key=${encodePath(item.queue.vhost, item.queue.name)} result=${item} criteria=${state.criteria} onDone=${() => run(state.values)} />`)}`;
 }
 
-function Matches({
-  result: { queue, messages = [], matched, until, is_done, error },
-  criteria,
-  onDone,
-}) {
+function Matches({ result, criteria, onDone }) {
+  const { queue, messages = [], matched, is_done, error } = result;
+  const apiPath = `/queues${encodePath(queue.vhost, queue.name)}`;
   const countText = pluralize(matched, "message");
   const makeAction = (toParams, pastTense) => async (values) => {
     let total;
-    // `until` excludes messages that arrived after the search, because the user hasn't seen them.
-    for await (total of searchQueue(queue, { ...criteria, ...toParams(values), until }));
-    onDone();
+    const params = { ...criteria, ...toParams(values), ...scopeOf(result) };
+    try {
+      for await (total of searchQueue(queue, params));
+    } catch (failure) {
+      if (!total?.changed) throw failure;
+      const done = `${pluralize(total.changed, "message")} ${pastTense}`;
+      throw new Error(`${done}, then an error occurred. ${failure.message}`, { cause: failure });
+    }
+    onDone().catch((failure) => showToast(failure.message));
     if (total.is_full)
       return `${pluralize(total.changed, "message")} moved. Then the queue was full.`;
     const unacked = total.matched - total.changed;
-    return `${pluralize(total.changed, "message")} ${pastTense}.${unacked ? ` ${formatNumber(unacked)} stayed, because consumers have them.` : ""}`;
+    const gone = matched - total.matched;
+    return [
+      `${pluralize(total.changed, "message")} ${pastTense}.`,
+      unacked > 0 && `${formatNumber(unacked)} stayed, because consumers have them.`,
+      gone > 0 && `${formatNumber(gone)} had left the queue since the search.`,
+    ]
+      .filter(Boolean)
+      .join(" ");
   };
   return html`<section><h2><${Link} to=${["queues", queue.vhost, queue.name]} name=${queue.name} />${queue.vhost !== "/" && html` <small>${withNames`in ${queue.vhost}`}</small>`}</h2>
     <${ErrorMessage} error=${error} />
-    ${messages.map((message) => html`<${Message} key=${message.sequence} message=${message} />`)}
+    ${messages.map((message) => html`<${Message} key=${message.sequence} apiPath=${apiPath} message=${message} />`)}
     ${matched > messages.length && html`<p class="quiet">And ${formatNumber(matched - messages.length)} more.</p>`}
     ${
       is_done &&

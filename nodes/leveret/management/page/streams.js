@@ -3,10 +3,9 @@
 import { html } from "./html.js";
 import { encodePath } from "./api.js";
 import { useLive } from "./live.js";
-import { Link, Loaded, Name, Table } from "./components.js";
+import { Link, Loaded, Name, Paged, Table } from "./components.js";
 import { clientLabel, formatNumber } from "./format.js";
 
-const ROWS_MAX = 200;
 const STATES = { up: "reading", single_active: "active", waiting: "waiting" };
 
 const optionalName = (name) => name && html`<${Name} value=${name} />`;
@@ -66,10 +65,11 @@ const keyOf = (row) =>
 /** A section with a table. If it has no rows and no `emptyText`, it is left out. */
 function Section({ title, response, columns, emptyText }) {
   if (!emptyText && !response.data?.length) return null;
+  const table = (rows) =>
+    html`<${Table} label=${title} columns=${columns} rows=${rows} keyOf=${keyOf} />`;
   return html`<section><h2>${title}</h2><${Loaded} response=${response}>${(rows) =>
     rows.length
-      ? html`<${Table} label=${title} columns=${columns} rows=${rows.slice(0, ROWS_MAX)} keyOf=${keyOf} />
-          ${rows.length > ROWS_MAX && html`<p class="quiet">These are the first ${ROWS_MAX} of ${formatNumber(rows.length)}.</p>`}`
+      ? html`<${Paged} rows=${rows}>${table}</${Paged}>`
       : html`<p class="quiet">${emptyText}</p>`}</${Loaded}></section>`;
 }
 

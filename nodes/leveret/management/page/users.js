@@ -80,7 +80,7 @@ export function User({ names: [, name], user: currentUser }) {
     `}</${Loaded}>
     <${Permissions} user=${name} response=${permissions} />
     <${TopicPermissions} user=${name} response=${topicPermissions} />
-    <section><h2>Limits</h2><p>${Object.keys(limits).length ? `At most ${formatLimits(limits)} at the same time.` : html`<span class="quiet">None.</span>`}</p>
+    <section><h2>Limits</h2><p>${formatLimits(limits) ? `At most ${formatLimits(limits)} at the same time.` : html`<span class="quiet">None.</span>`}</p>
       <${LimitsDialog} owner=${name} apiPath=${limitsPath} names=${["max-connections", "max-channels"]} limits=${limits} /></section>
     <${PermissionTester} name=${name} />`;
 }

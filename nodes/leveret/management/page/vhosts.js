@@ -36,6 +36,7 @@ export function LimitsDialog({ owner, apiPath, names, limits }) {
 
 export const formatLimits = (limits) =>
   Object.entries(limits)
+    .filter(([, limit]) => limit >= 0) // a negative value means no limit
     .map(([name, limit]) => `${formatNumber(limit)} ${(LIMIT_LABELS[name] ?? name).toLowerCase()}`)
     .join(", ");
 

@@ -19,7 +19,6 @@ from leveret.actors import tell
 from leveret.amqp.delivery import Record
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
-from leveret.amqp.properties import Properties
 from leveret.broker.consumer_delays import clear_consumer_delay, is_delayed_by_consumer
 from leveret.broker.queues.group_headers import FIRST_HEADER, turns_groups_on
 from leveret.broker.queues.messages import QueueGone
@@ -40,6 +39,7 @@ from .operator_actions import (
     withdraw_messages,
 )
 from .original_route import with_original_route
+from .origins import dead_letter_origin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -47,6 +47,8 @@ if TYPE_CHECKING:
     from leveret.broker.queues.interfaces import MoveDestination
     from leveret.broker.queues.leader.queue_leader import QueueLeader
     from leveret.broker.queues.replicated.state import Location
+
+    from .selection import SequenceSet
 
     _LocatedMessage = tuple[int, int, Location]
     """A message's publisher sequence number, its sequence number in the source queue, and its
@@ -78,30 +80,32 @@ class MoveSelection(NamedTuple):
     sequences: list[int] | None = None
     """The exact messages to move, even if they are delayed."""
     origin: str | None = None
-    """If set, only messages that were first dead-lettered from this queue are moved.
+    """If set, only messages that were last dead-lettered from this queue are moved.
 
     The action looks at up to `MOVE_MESSAGES_MAX` messages that follow the sequence number
     `after`."""
     after: int = 0
     keeps_eta: bool = False
     """Whether a consumer still waits for a message whose delay the move ends."""
+    among: SequenceSet | None = None
+    """If set, the next ready messages are taken only from this set."""
 
 
 NEXT_READY: Final = MoveSelection()
 
 
 class DeadLetterSources(NamedTuple):
-    """The queues that messages were dead-lettered from, and the last message scanned.
+    """The dead letters by the queue that they came from, and the last message scanned.
 
     last: None if the scan reached the end of the queue.
     """
 
-    origins: list[str]
+    origins: dict[str, list[int]]
     last: int | None
 
 
 class FindDeadLetterSources(LeaderAction[DeadLetterSources]):
-    """Lists the queues from which messages were first dead-lettered.
+    """Lists the queues from which messages were last dead-lettered.
 
     The scan starts after the sequence number `after`.
     """
@@ -113,14 +117,14 @@ class FindDeadLetterSources(LeaderAction[DeadLetterSources]):
     def execute(self, leader: QueueLeader) -> None:
         """Scan up to `MOVE_MESSAGES_MAX` messages, and reply at once."""
         leader.scan_new_messages()
-        origins: dict[str, None] = {}
+        origins: dict[str, list[int]] = {}
         last = self._after
         for sequence, origin in _scan_dead_letter_sources(leader, self._after):
             last = sequence
             if origin is not None:
-                origins[origin] = None
+                origins.setdefault(origin, []).append(sequence)
         has_more = leader.state.live_count_from(last + 1) > 0
-        self.reply(DeadLetterSources(list(origins), last if has_more else None))
+        self.reply(DeadLetterSources(origins, last if has_more else None))
 
 
 class MoveMessages(LeaderAction[MoveResult]):
@@ -358,7 +362,7 @@ def _cancels_eta(leader: QueueLeader, destination: MoveDestination, sequence: in
 
 
 def _scan_dead_letter_sources(leader: QueueLeader, after: int) -> Iterator[tuple[int, str | None]]:
-    """Yield messages in arrival order, each with its `x-first-death-queue`.
+    """Yield messages in arrival order, each with the queue where it last died.
 
     The queue is None for a message that has none or isn't ready. The scan reads no more messages
     and bytes than one action may move.
@@ -374,9 +378,8 @@ def _scan_dead_letter_sources(leader: QueueLeader, after: int) -> Iterator[tuple
         if size and size + location.size > MOVE_BYTES_MAX:
             return
         size += location.size
-        headers = Properties.decode(Record(leader.read_record(location)).header).headers or {}
-        origin = headers.get("x-first-death-queue")
-        yield sequence, origin if isinstance(origin, str) else None
+        header = Record(leader.read_record(location)).header
+        yield sequence, dead_letter_origin(header, leader.messages.features.name)
 
 
 def _select_messages(leader: QueueLeader, count: int, selection: MoveSelection) -> list[int]:
@@ -387,6 +390,8 @@ def _select_messages(leader: QueueLeader, count: int, selection: MoveSelection) 
     elif selection.origin is not None:
         found = _scan_dead_letter_sources(leader, selection.after)
         ready = (sequence for sequence, source_queue in found if source_queue == selection.origin)
+    elif selection.among is not None:
+        ready = filter(selection.among.__contains__, ready)
     chosen: list[int] = []
     size = 0
     for sequence in islice(ready, count):

@@ -122,6 +122,30 @@ class PeekSequences(LeaderAction["list[PeekedMessage]"]):
         self.reply(list(filter(None, peeked)))
 
 
+class ReadBody(LeaderAction[tuple[bytes, int] | None]):
+    """Returns a part of a message's body and the body's size, or None if the message is gone."""
+
+    def __init__(self, sequence: int, part: slice) -> None:
+        super().__init__()
+        self._sequence = sequence
+        self._part = part
+        self._cursor = ChunkCursor()
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply at once."""
+        location = leader.state.locate(self._sequence)
+        self._reply_with(None if location is None else leader.read_record(location))
+
+    def execute_on_stream(self, leader: StreamLeader) -> None:
+        """Reply at once."""
+        sequence, stored = next(leader.records_from(self._sequence, self._cursor), (0, None))
+        self._reply_with(stored if sequence == self._sequence else None)
+
+    def _reply_with(self, stored: memoryview | None) -> None:
+        body = None if stored is None else Record(stored).body_view
+        self.reply(None if body is None else (bytes(body[self._part]), len(body)))
+
+
 class ReadNextSequence(LeaderAction[int]):
     """Returns the sequence number of the next message."""
 

@@ -71,6 +71,7 @@ DESCRIBE_TIMEOUT_S: Final = 1.0
 """The timeout for a connection to describe its channels. If it expires, the client isn't reading,
 and the connection is listed without channels."""
 
+CLIENT_NAME_LENGTH_MAX: Final = 100
 CLOSE_TIMEOUT_S: Final = 4.0
 DEFAULT_CLOSE_REASON: Final = "Closed via management plugin"
 """RabbitMQ's close reason for requests without an `x-reason` header."""
@@ -169,6 +170,7 @@ class ClientKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     send_oct: int
     consumer_tags: dict[int, tuple[str, ...]]
     """For the number of each channel, the tags of its consumers."""
+    product: str = ""
 
 
 class ClosedCount(msgspec.Struct, frozen=True, kw_only=True):
@@ -236,6 +238,7 @@ async def index_local_clients(
             client.flow.received_bytes,
             session.sent_bytes,
             {number: tuple(channel.consumers) for number, channel in client.channels.items()},
+            _product_of(client),
         )
 
     clients = context.listener.clients() if only is None else context.listener.index.find(*only)
@@ -470,6 +473,18 @@ async def close_connection(
     Examples:
       leveret ctl close_connection node-1.17 "the till is being repaired"
     """
+    node, number = _parse_pid(context, pid)
+    return await context.rpc.call(
+        node,
+        close_local_connection,
+        timeout_s=CLOSE_TIMEOUT_S,
+        number=number,
+        reason=reason,
+        user=user,
+    )
+
+
+def _parse_pid(context: NodeContext, pid: str) -> tuple[NodeId, int]:
     name, dot, number = pid.rpartition(".")
     if not dot or not is_whole_number(number):
         raise OperationError(
@@ -477,14 +492,30 @@ async def close_connection(
             f"there is no connection {pid!r}; a connection ID looks like node-1.17",
             remedy="run `leveret ctl list_connections pid name`; the first column shows the IDs",
         )
+    return NodeId(find_member(context, name).id), int(number)
+
+
+async def name_connection(context: NodeContext, pid: str) -> str:
+    """Return the name and the address of a connection's client."""
+    node, number = _parse_pid(context, pid)
     return await context.rpc.call(
-        NodeId(find_member(context, name).id),
-        close_local_connection,
-        timeout_s=CLOSE_TIMEOUT_S,
-        number=int(number),
-        reason=reason,
-        user=user,
+        node, name_local_connection, timeout_s=RPC_TIMEOUT_S, number=number
     )
+
+
+@operation(name="node name_connection")
+async def name_local_connection(context: NodeContext, number: int) -> str:
+    """Return the name and the address of a client of this node."""
+    client = context.listener.client(number)
+    if client is None:
+        raise _connection_not_found(f"{context.identity.name}.{number}")
+    name = client.session.client_name[:CLIENT_NAME_LENGTH_MAX] or _product_of(client) or "client"
+    return f"{name} at {client.peer[0]}:{client.peer[1]}"
+
+
+def _product_of(client: ConnectedClient) -> str:
+    product = client.session.client_properties.get("product")
+    return product[:CLIENT_NAME_LENGTH_MAX] if isinstance(product, str) else ""
 
 
 @operation(name="node close_connection")
@@ -564,7 +595,10 @@ async def close_all_local_connections(
     "GET /api/connections/username/{user}",
 )
 async def show_connections(call: ApiCall, vhost: str | None = None) -> object:
-    """List client connections, from all nodes of the cluster."""
+    """List client connections, from all nodes of the cluster.
+
+    With `match_product=true`, the filter `name` also searches the client's product name.
+    """
     _require_tag_for_other_user(call, "monitoring")
     page = await _page_by_position(call, "connections")
     return page or _ConnectionRows(call, await _list_clients(call, vhost=vhost))
@@ -734,7 +768,10 @@ class _ConnectionRows(_ClientRows[ClientKey]):
     }
 
     def __init__(self, call: ApiCall, rows: Sequence[ClientKey]) -> None:
-        super().__init__(call, rows, attrgetter("name"))
+        matches_product = call.query.get("match_product") == "true"
+        super().__init__(
+            call, rows, lambda key: f"{key.product} at {key.name}" if matches_product else key.name
+        )
 
     async def render(self, rows: Sequence[ClientKey]) -> list[JsonObject]:
         return await _describe_rows(

@@ -18,6 +18,7 @@ from leveret.broker.queues.messages import GetCounts
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import ADMINISTRATOR
 from leveret.management.operations.catalog_access import read_catalog
+from leveret.management.operations.connections.clients import name_connection
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, Option, operation
@@ -53,13 +54,14 @@ _PUBLIC_ARGUMENTS: Final = (
     *("queue", "exchange", "source", "destination", "group", "user", "tags", "component"),
     *("name", "node", "workflow", "run", "state", "task", "error", "id", "pid", "link_id"),
     *("configure", "write", "read", "pattern", "limits", "watermark", "binding", "delete"),
-    *("is_operator", "is_paused", "force", "terminate", "groups", "step"),
+    *("is_operator", "is_paused", "force", "terminate", "groups", "step", "reason"),
 )
 """Only these arguments are recorded, because others may hold passwords or contents of messages."""
 _COMMAND_NAMES: Final = {
     "failed_calls": "{action}_failed_calls",
     "run_batch": "{action}_runs",
     "fetch": "backup",
+    "purge_selection": "purge_queue",
     "restore_messages": "restore_queue",
     "parameter set_link": "set_parameter",
     "parameter clear_link": "clear_parameter",
@@ -117,6 +119,9 @@ async def _run_recorded(
     audit = context.services.audit
     vhost = given.get("vhost") or ""
     queue = context.catalog.model.queue(vhost, given.get("queue") or given.get("source") or "")
+    if action == "close_connection":
+        with trio.move_on_after(WAIT_S), suppress(OperationError):
+            details = f"client={await name_connection(context, given['pid'])} {details}"
     entry = audit.new_entry(origin, action, vhost, details)
     with trio.move_on_after(WAIT_S), suppress(OperationError):
         if action == "delete_vhost":

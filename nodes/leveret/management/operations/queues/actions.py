@@ -27,6 +27,7 @@ from leveret.broker.queues.actions.operator_actions import (
     SetPaused,
 )
 from leveret.broker.queues.actions.peek import ListDelayed
+from leveret.broker.queues.actions.selection import SequenceSet
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import QueueAccess, check_tag
 from leveret.management.operations.call_index import DeletedCall
@@ -42,6 +43,7 @@ from leveret.node.plurals import Count, were
 from .deleted_calls import read_calls
 from .leaders import call_queue_leader, find_queue, run_as_leader
 from .listing import confirm_if_system_queue, list_queues
+from .selection import check_bounds
 
 SUBJECT: Final = "Messages"
 MOVE_TIME_LIMIT_S: Final = 4.0
@@ -68,10 +70,13 @@ class DeadLetterOrigins(msgspec.Struct, frozen=True, kw_only=True):
     """The source queues of up to 1,000 dead letters.
 
     last: the value to pass as `after` to continue, or None at the end of the queue.
+    sequences: the numbers of the dead letters from each of the queues.
     """
 
     queues: list[str]
     last: int | None
+    sequences: dict[str, list[int]] = {}
+    queue_id: int = 0
 
 
 class MoveResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -244,11 +249,11 @@ async def _delete(
 
 @operation(access=QueueAccess(queue="read"), http="POST /api/queues/{vhost}/{queue}/discard")
 async def discard_messages(
-    context: NodeContext, vhost: str, queue: str, sequences: list[int]
+    context: NodeContext, vhost: str, queue: str, sequences: list[int], queue_id: int = 0
 ) -> DeletedCount:
     """Delete messages by their sequence numbers. To find these numbers, use `peek`."""
     _check_selection_size(sequences)
-    found = await find_queue(context, vhost, queue)
+    found = await find_queue(context, vhost, queue, queue_id)
     done = await call_queue_leader(context, found, discard_local_messages, sequences=sequences)
     await context.end_deleted_calls(found, done.calls)
     return DeletedCount(messages=done.messages)
@@ -279,7 +284,7 @@ def _check_selection_size(sequences: Sequence[int]) -> None:
 async def list_origins(
     context: NodeContext, vhost: str, queue: str, after: int = 0
 ) -> DeadLetterOrigins:
-    """Show which queues the dead letters came from.
+    """Show in which queues the dead letters last died.
     One call examines at most 1,000 messages. The response has a field named `last`. To examine the
     next messages, pass its value as `after` in another call.
     """  # noqa: D205 - the reference shows only the first paragraph
@@ -291,7 +296,9 @@ async def list_origins(
 async def list_local_origins(context: NodeContext, uid: int, after: int) -> DeadLetterOrigins:
     """Return the origins of the dead letters in a queue that this node leads."""
     found = await run_as_leader(context, uid, FindDeadLetterSources(after))
-    return DeadLetterOrigins(queues=found.origins, last=found.last)
+    return DeadLetterOrigins(
+        queues=list(found.origins), last=found.last, sequences=found.origins, queue_id=uid
+    )
 
 
 @operation(
@@ -307,6 +314,8 @@ async def move_messages(
     origin: str | None = None,
     after: int = 0,
     sequences: list[int] | None = None,
+    bounds: list[int] | None = None,
+    queue_id: int = 0,
 ) -> MoveResult:
     """Move ready messages from the queue SOURCE to DESTINATION.
 
@@ -318,7 +327,7 @@ async def move_messages(
       leveret ctl move_messages dead-orders orders
       leveret ctl move_messages -p shop orders parked --count 100
     """
-    origin_queue = await find_queue(context, vhost, source)
+    origin_queue = await find_queue(context, vhost, source, queue_id)
     target = await find_queue(context, vhost, destination)
     if sequences is not None:
         _check_selection_size(sequences)
@@ -332,6 +341,9 @@ async def move_messages(
                 remedy="read the messages with a consumer, and publish them again",
             )
     check_may_move(origin_queue, target)
+    check_bounds(bounds or [])
+    # A leader that isn't upgraded yet refuses this argument, so other moves leave it out.
+    selection = {} if bounds is None else {"bounds": bounds}
     total = 0
     deadline_s = trio.current_time() + MOVE_TIME_LIMIT_S
     while total < count:
@@ -347,6 +359,7 @@ async def move_messages(
                 origin=origin,
                 after=after,
                 sequences=sequences,
+                **selection,
             )
         except OperationError as error:
             if total == 0:
@@ -373,6 +386,8 @@ async def move(
     origin: str | None = None,
     after: int = 0,
     sequences: list[int] | None = None,
+    bounds: list[int] | None = None,
+    queue_id: int = 0,
 ) -> MoveResult:
     """Move messages to another queue, keeping their order.
 
@@ -393,6 +408,8 @@ async def move(
         origin=origin,
         after=after,
         sequences=sequences,
+        bounds=bounds,
+        queue_id=queue_id,
     )
 
 
@@ -443,6 +460,7 @@ async def move_local_messages(
     origin: str | None = None,
     after: int = 0,
     sequences: list[int] | None = None,
+    bounds: list[int] | None = None,
 ) -> MoveResult:
     """Move messages of a queue that this node leads."""
     # A move within one log sends no batch that the target could refuse.
@@ -450,7 +468,8 @@ async def move_local_messages(
     if target is not None and destination != uid and is_built_in(target):
         raise OperationError("refused", traits_of(target).describe_refusal(target))
     try:
-        choice = MoveSelection(sequences, origin, after)
+        among = None if bounds is None else SequenceSet(bounds)
+        choice = MoveSelection(sequences, origin, after, among=among)
         action = MoveMessages(destination, count, choice, random_bytes=context.random_bytes)
         moved = await run_as_leader(context, uid, action)
     except LeaderBusy:

@@ -95,8 +95,10 @@ async def call_queue_leader(
     raise _timeout_error(context, queue)
 
 
-async def find_queue(context: NodeContext, vhost: str, name: str) -> Queue:
+async def find_queue(context: NodeContext, vhost: str, name: str, queue_id: int = 0) -> Queue:
     """Look up a queue in an up-to-date catalog.
+
+    queue_id: if set, refuse a newer queue of this name, where sequence numbers mean other messages.
 
     Raises:
         OperationError: the queue doesn't exist, or no majority is reachable.
@@ -104,6 +106,12 @@ async def find_queue(context: NodeContext, vhost: str, name: str) -> Queue:
     queue = (await read_catalog_requiring(context, vhost=vhost)).queue(vhost, name)
     if queue is None:
         raise queue_not_found(vhost, name)
+    if queue_id not in {0, queue.uid}:
+        raise OperationError(
+            "refused",
+            f'queue "{name}" was deleted and declared again since you looked at its messages',
+            remedy="look at its messages again",
+        )
     return queue
 
 

@@ -15,11 +15,13 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
 from leveret.amqp.json_tables import table_to_json
 from leveret.amqp.properties import Properties
+from leveret.broker.queues.actions.origins import dead_letter_origin
 from leveret.broker.queues.actions.peek import (
     PEEK_MESSAGES_MAX,
     MessageStatus,
     PeekedMessage,
     PeekMessages,
+    ReadBody,
 )
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.cluster_rpc import ClusterRpc
@@ -35,6 +37,7 @@ from .leaders import call_queue_leader, find_queue, run_as_leader
 SUBJECT: Final = "Messages"
 BODY_BYTES_MAX: Final = 4096
 """The maximum number of body bytes to return for each message."""
+BODY_PART_BYTES: Final = 512 * 1024
 RPC_TIMEOUT_S: Final = 2.0
 """The timeout for a node to identify the consumers that hold messages. After it, the consumers are
 shown without names."""
@@ -85,6 +88,17 @@ class MessageInfo(msgspec.Struct, frozen=True, kw_only=True):
     payload_bytes: int
     payload_encoding: Literal["string", "base64"]
     payload: str
+    queue_id: int = 0
+    """Tells the message's queue from a later one with the same name."""
+    origin: str | None = None
+    """The queue that a dead letter would go back to."""
+
+
+class BodyPart(msgspec.Struct, frozen=True, kw_only=True):
+    """A part of a message's body, as base64, and the size of the whole body."""
+
+    payload: str
+    payload_bytes: int
 
 
 class _LocalConsumer(msgspec.Struct, frozen=True):
@@ -200,13 +214,37 @@ async def peek_local_queue(
     return await describe_messages(context, uid, peeked)
 
 
+@operation(access=QueueAccess(queue="read"), http="GET /api/queues/{vhost}/{queue}/body")
+async def read_body(
+    context: NodeContext, vhost: str, queue: str, sequence: int, offset: int = 0, queue_id: int = 0
+) -> BodyPart:
+    """Show up to 512 KiB of a message's body, from the byte `offset` on, as base64."""
+    if sequence < 1 or offset < 0:
+        raise OperationError("refused", "sequence must be 1 or more, and offset 0 or more")
+    found = await find_queue(context, vhost, queue, queue_id)
+    return await call_queue_leader(
+        context, found, read_local_body, sequence=sequence, offset=offset
+    )
+
+
+@operation(name="node read_body")
+async def read_local_body(context: NodeContext, uid: int, sequence: int, offset: int) -> BodyPart:
+    """Return a part of a message in a queue that this node leads."""
+    action = ReadBody(sequence, slice(offset, offset + BODY_PART_BYTES))
+    if (found := await run_as_leader(context, uid, action)) is None:
+        raise OperationError("not_found", "the message is no longer in the queue")
+    part, size_bytes = found
+    return BodyPart(payload=base64.b64encode(part).decode(), payload_bytes=size_bytes)
+
+
 async def describe_messages(
     context: NodeContext, uid: int, peeked: list[PeekedMessage]
 ) -> list[MessageInfo]:
     """Convert peeked messages to `MessageInfo`, naming the consumers that hold them."""
     keys = {one.holder for one in peeked if one.holder is not None}
     known = await _find_holders(context.rpc, uid, keys)
-    return [_message_info(one, known) for one in peeked]
+    queue = context.catalog.model.queue_by_uid(uid)
+    return [_message_info(one, known, uid, queue.name if queue else "") for one in peeked]
 
 
 async def _find_holders(
@@ -246,7 +284,7 @@ async def describe_local_consumers(
 
 
 def _message_info(
-    message: PeekedMessage, holders: dict[tuple[int, int], _LocalConsumer]
+    message: PeekedMessage, holders: dict[tuple[int, int], _LocalConsumer], uid: int, queue: str
 ) -> MessageInfo:
     exchange, routing_key = split_route(message.route)
     properties, headers = _decode_properties(message.header)
@@ -279,6 +317,8 @@ def _message_info(
         payload_bytes=message.body_size,
         payload_encoding=encoding,
         payload=payload,
+        queue_id=uid,
+        origin=dead_letter_origin(message.header, queue),
     )
 
 

@@ -132,8 +132,8 @@ class _CounterSample(NamedTuple):
 class RateTracker:
     """Computes rates on demand from the counters of exchanges, connections or channels.
 
-    Samples are taken only when rates are requested, so unobserved objects cost nothing. The first
-    request for a key returns zero rates.
+    Unless `advance` is used, samples are taken only when rates are requested, so unobserved objects
+    cost nothing. The first request for a key then returns zero rates.
     """
 
     def __init__(self) -> None:
@@ -153,6 +153,13 @@ class RateTracker:
             return (0.0,) * len(counts)
         pairs = zip(counts, before.counts, strict=True)
         return tuple((count - earlier) / span_s for count, earlier in pairs)
+
+    def advance(self, key: Hashable, *counts: int, since_s: float) -> None:
+        """Start a new interval for `key`, whose counts didn't change unseen before `since_s`."""
+        start = _CounterSample(since_s, (0,) * len(counts))
+        _, last = self._samples.get(key, (start, start))
+        before = last._replace(time_s=max(last.time_s, since_s))
+        self._samples[key] = before, _CounterSample(trio.current_time(), counts)
 
     def drop(self, key: Hashable) -> None:
         """Drop the samples for `key`."""

@@ -51,6 +51,8 @@ class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
     changed: how many matches were moved or deleted; unacknowledged messages are skipped.
     after, until: the range of sequence numbers that remains. Unless `is_done` is set, pass both to
         the next request.
+    now_ms: the time from which ages are measured. With it, `until` and `queue_id`, another request
+        matches no further messages.
     """
 
     messages: list[MessageInfo]
@@ -62,6 +64,8 @@ class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
     is_done: bool
     is_full: bool = False
     """Whether the search stopped because the destination queue is full."""
+    now_ms: int = 0
+    queue_id: int = 0
 
 
 @operation(
@@ -85,6 +89,8 @@ async def search_messages(
     count: int = 20,
     after: int = 0,
     until: int | None = None,
+    now_ms: int = 0,
+    queue_id: int = 0,
 ) -> SearchResult:
     """Search for messages, and optionally move or delete the ones that match.
 
@@ -94,7 +100,7 @@ async def search_messages(
     Examples:
       leveret ctl search_messages --text ada@example.org
       leveret ctl search_messages orders --field customer.id=17 --older-than 2h
-      leveret ctl search_messages dead --header x-first-death-queue=orders --move-to orders
+      leveret ctl search_messages dead --header x-last-death-queue=orders --move-to orders
     """
     if max(map(len, (text, header, field))) > CRITERION_LENGTH_MAX:
         raise _refused_error(
@@ -111,7 +117,7 @@ async def search_messages(
         )
     if delete and destination is not None:
         raise _refused_error("you cannot both move and delete the messages")
-    now_ms = context.services.now_ms()
+    now_ms = now_ms or context.services.now_ms()
     older_s = parse_quantity("older_than", older_than, SECONDS.parse)
     newer_s = parse_quantity("newer_than", newer_than, SECONDS.parse)
     larger = parse_quantity("larger_than", larger_than, SIZE.parse)
@@ -129,11 +135,11 @@ async def search_messages(
         raise _refused_error(
             "a search needs at least one criterion: text, header, field, age or size"
         )
-    source = await find_queue(context, vhost, queue)
+    source = await find_queue(context, vhost, queue, queue_id)
     target = None if destination is None else await find_queue(context, vhost, destination)
     if target is not None:
         check_may_move(source, target)
-    return await call_queue_leader(
+    found = await call_queue_leader(
         context,
         source,
         search_local_queue,
@@ -144,6 +150,7 @@ async def search_messages(
         after=after,
         until=until,
     )
+    return msgspec.structs.replace(found, now_ms=now_ms, queue_id=source.uid)
 
 
 @search_messages.command(
@@ -192,6 +199,8 @@ def _search_queues(
                 count=count - len(rows),
                 after=0 if found is None else found.after,
                 until=None if found is None else found.until,
+                now_ms=0 if found is None else found.now_ms,
+                queue_id=0 if found is None else found.queue_id,
                 **asked,
             )
             rows += ({"queue": queue, **msgspec.to_builtins(one)} for one in found.messages)
