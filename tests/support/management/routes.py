@@ -131,6 +131,11 @@ members         204 POST   /api/queues/{vhost}/{queue}/actions
 viewers         200 GET    /api/queues/quorum/{vhost}/{queue}/status
 members         200 GET    /api/queues/{vhost}/{queue}/peek
 members         200 GET    /api/queues/{vhost}/{queue}/origins
+members         200 GET    /api/queues/{vhost}/{queue}/selection
+members         200 POST   /api/queues/{vhost}/{queue}/purge
+members         400 GET    /api/queues/{vhost}/{queue}/body
+viewers         200 GET    /api/queues/{vhost}/{queue}/rights
+viewers         200 GET    /api/exchanges/{vhost}/{exchange}/rights
 members         200 GET    /api/queues/{vhost}/{queue}/groups
 members         400 PUT    /api/queues/{vhost}/{queue}/groups/{group}/paused
 members         400 DELETE /api/queues/{vhost}/{queue}/groups/{group}/paused
@@ -297,6 +302,7 @@ BODIES: dict[str, Any] = {
     "POST /api/queues/{vhost}/{queue}/actions": {"action": "pause"},
     "POST /api/queues/{vhost}/{queue}/move": {"destination": "x", "sequences": []},
     "POST /api/queues/{vhost}/{queue}/discard": {"sequences": []},
+    "POST /api/queues/{vhost}/{queue}/purge": {"queue_id": 0, "bounds": []},
     "POST /api/queues/{vhost}/{queue}/search": {"text": "x"},
     "PUT /api/policies/{vhost}/{name}": {"pattern": "^x", "definition": {"max-length": 5}},
     "PUT /api/operator-policies/{vhost}/{name}": {
@@ -330,6 +336,7 @@ BODIES: dict[str, Any] = {
     },
 }
 QUERIES = {
+    "GET /api/queues/{vhost}/{queue}/body": {"sequence": "0"},
     "GET /api/workflow-batches/{vhost}": {"state": "paused"},
     "GET /api/policy-matches/{vhost}": {"pattern": "^x", "definition": '{"max-length": 5}'},
     "GET /api/users/{user}/access/{vhost}": {"right": "read", "kind": "queue"},
