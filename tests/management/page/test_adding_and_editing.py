@@ -285,6 +285,10 @@ async def test_only_the_selected_queues_are_purged_and_deleted(driver) -> None:
         call(visitor, "DELETE", "queues/%2F/a2")
         visitor.click("Delete 2 queues")
         visitor.see("1 queue was deleted. These were not: “a2”")
+        call(visitor, "PUT", "queues/%2F/a4", {})
+        visitor.click("a4")
+        submit(visitor, "Delete", "Delete the queue")
+        visitor.see("Queue a4 was deleted.")
         assert driver.current_url.endswith("/queues?name=a&sort=messages_ready")
 
     async with (

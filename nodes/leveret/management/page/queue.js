@@ -6,6 +6,7 @@ import { QueueBalance } from "./balance.js";
 import { Chart } from "./charts.js";
 import { Diagnosis } from "./diagnosis.js";
 import { MessageGroups } from "./groups.js";
+import { listUrl } from "./lists.js";
 import { recordSample, seedHistory, useLive } from "./live.js";
 import { announceChange, Messages, moveSelection } from "./messages.js";
 import { useRights } from "./rights.js";
@@ -18,7 +19,6 @@ import {
   Loaded,
   Name,
   Paged,
-  pageUrl,
   showToast,
   Table,
   withNames,
@@ -159,7 +159,7 @@ function QueueActions({ queue, apiPath, rights, bindingCount }) {
       if (!/ (not empty|in use)\.$/.test(error.message)) throw error;
       throw new Error("The queue was not deleted, because it now has messages or consumers.");
     });
-    location.hash = pageUrl(["queues"]);
+    location.hash = listUrl("queues");
     return withNames`Queue ${name} was deleted.`;
   };
   const messagesText =
