@@ -19,6 +19,8 @@ async def greet_hare(context: NodeContext, name: str) -> dict[str, str]:
 PROGRAM = """
 import sys, trio, leveret.management.operations
 leveret.management.operations.__path__.append(sys.argv[1])
+from leveret.cli.ctl.index import MODULE_BY_COMMAND
+MODULE_BY_COMMAND["greet_hare"] = "leveret.management.operations.hares"
 from tests.support import http_api, write_reference
 
 async def main():
