@@ -135,3 +135,21 @@ async def test_only_a_missing_payload_means_true(autojump_clock, fields, value) 
         await here.api.call("POST", f"{RUNS}/order/7%20/signal", {"name": " approved", **fields})
         with trio.fail_after(30):
             assert value is await run
+
+
+@pytest.mark.parametrize("path", ["order/7%20", "order/%207", "%20order/7"])
+async def test_spaces_around_a_name_do_not_open_a_forbidden_run(autojump_clock, path) -> None:
+    app = App("shop", backend="rpc://", set_as_current=False)
+
+    @app.workflow(name="order")
+    async def order(flow):
+        return await flow.wait_for("approved")
+
+    async with serving(app) as here:
+        await order.start_async("7")
+        stranger = await add_user(here.api, "stranger", *[r"^(?!workflow\.order/7$)"] * 3)
+        shown = await stranger.call("GET", f"{RUNS}/{path}")
+        sent = await stranger.call("POST", f"{RUNS}/{path}/signal", {"name": "approved"})
+        allowed = await here.api.call("GET", f"{RUNS}/{path}")
+
+    assert [401, 401, 200] == [one.status for one in (shown, sent, allowed)]

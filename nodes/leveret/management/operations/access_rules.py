@@ -239,6 +239,13 @@ class QueueAccess(VhostAccess):
         return reply
 
 
+def history_queue_candidates(workflow: str, run: str) -> list[str]:
+    """Return the queues that a request may mean: as typed, and without pasted spaces."""
+    typed = history_queue_name(workflow, run)
+    trimmed = history_queue_name(workflow.strip(), run.strip())
+    return [typed] if trimmed == typed else [typed, trimmed]
+
+
 class WorkflowRunAccess(QueueAccess):
     """An access rule that checks permissions on a workflow run's history queue.
 
@@ -247,10 +254,9 @@ class WorkflowRunAccess(QueueAccess):
     """
 
     def check(self, context: NodeContext, principal: Principal, arguments: Any) -> None:  # noqa: ANN401
-        queues = dict.fromkeys(
-            self._permissions, history_queue_name(arguments.workflow, arguments.run)
-        )
-        super().check(context, principal, SimpleNamespace(vhost=arguments.vhost, **queues))
+        for name in history_queue_candidates(arguments.workflow, arguments.run):
+            queues = dict.fromkeys(self._permissions, name)
+            super().check(context, principal, SimpleNamespace(vhost=arguments.vhost, **queues))
 
 
 class AmqpQueueAccess(AccessRule):

@@ -14,7 +14,7 @@ from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated.state import Location
 from leveret.catalog.model import Queue
-from leveret.management.operations.access_rules import WorkflowRunAccess
+from leveret.management.operations.access_rules import WorkflowRunAccess, history_queue_candidates
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
@@ -130,8 +130,8 @@ async def find_run(context: NodeContext, vhost: str, workflow: str, run: str) ->
         OperationError: there is no such run.
     """
     model = await read_catalog_requiring(context, vhost=vhost)
-    queue = model.queue(vhost, names.history_queue_name(workflow, run))
-    queue = queue or model.queue(vhost, names.history_queue_name(workflow.strip(), run.strip()))
+    queues = (model.queue(vhost, name) for name in history_queue_candidates(workflow, run))
+    queue = next(filter(None, queues), None)
     if queue is None or not is_run(context, queue):
         raise OperationError(
             "not_found",
