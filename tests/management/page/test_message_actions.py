@@ -12,6 +12,7 @@ import trio
 
 from leveret.amqp import Properties
 from leveret.client import connect
+from leveret.management.operations.queues.actions import DeadLetterOrigins
 from tests.support.browser import Visited, Visitor, needs_browser, visited
 
 pytestmark = needs_browser
@@ -144,6 +145,24 @@ async def test_the_counted_dead_letters_go_back_to_where_they_last_died(driver) 
         left = [await drain(channel, queue) for queue in ("b", "dead")]
 
     assert [[b"counted"], [b"alive", b"later"]] == left
+
+
+async def test_sending_back_asks_for_an_upgrade_of_an_old_leader(driver, monkeypatch) -> None:
+    def old_reply(queues: list[str], last: int | None, **_: object) -> DeadLetterOrigins:
+        return DeadLetterOrigins(queues=queues, last=last)
+
+    def steps(visitor: Visitor) -> None:
+        visitor.go("/queues/%2F/dead")
+        visitor.click("Send all back")
+        visitor.see("The node that leads this queue is too old for this.")
+
+    async with logged_in(driver, "a", "dead") as (here, channel):
+        monkeypatch.setattr(f"{DeadLetterOrigins.__module__}.DeadLetterOrigins", old_reply)
+        headers = {"x-first-death-queue": "a"}
+        await channel.publish(b"stays", "dead", properties=Properties(headers=headers))
+        await here.does(steps)
+
+        assert [b"stays"] == await drain(channel, "dead")
 
 
 async def test_any_property_and_any_body_are_published_and_last(driver, tmp_path: Path) -> None:

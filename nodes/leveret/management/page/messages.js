@@ -47,7 +47,11 @@ export async function moveSelection(apiPath, { bounds, queue_id }, destination, 
 async function findDeadLetters(apiPath, signal) {
   const batches = [];
   for (let after = 0; after !== null && !signal.aborted;) {
-    const { sequences: byOrigin, last, queue_id } = await get(`${apiPath}/origins?after=${after}`);
+    const found = await get(`${apiPath}/origins?after=${after}`);
+    const { queues, sequences: byOrigin, last, queue_id } = found;
+    // A leader that isn't upgraded yet names the queues, but not their messages.
+    if (queues.length && !queue_id)
+      throw new Error("The node that leads this queue is too old for this. Upgrade it first.");
     for (const [destination, sequences] of Object.entries(byOrigin))
       batches.push({ destination, sequences, queue_id });
     after = last;
