@@ -28,8 +28,10 @@ NODE = """
 import leveret.cli.node, leveret.server.application, leveret.server.environment
 """
 CTL = """
+import sys
 from leveret.cli.ctl.command import commands_by_subject
 commands_by_subject()
+del sys.modules["leveret.cli.main"]  # a real process hasn't imported the module that it runs
 """
 TASKS = """
 import leveret.cli.main, leveret.tasks
