@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
 import trio
 
+from leveret.actors import ActorStopped
 from leveret.catalog.commands import Restored
 from leveret.catalog.model import Parameter
 
@@ -62,7 +63,10 @@ class ParameterManager(Generic[R]):
             self._catalog.on_change(runner.on_catalog_change, include_bindings=True)
             while True:
                 self._reconcile_needed = trio.Event()
-                has_any = runner.reconcile()
+                try:
+                    has_any = runner.reconcile()
+                except ActorStopped:  # The node is stopping, and will cancel this task.
+                    has_any = True
                 with trio.move_on_after(POLL_INTERVAL_S if has_any else math.inf):
                     await self._reconcile_needed.wait()
 

@@ -29,8 +29,11 @@ EXCEPTIONS: list[tuple[Rule, str, str]] = [
         "GET /api/(definitions(/{vhost})?|all-configuration)",
         "An export has the hashes of passwords, so the audit trail records it.",
     ),
-    ("writes", "GET /api/task(s|-queues)/{vhost}", "A temporary queue gets the workers' events."),
-    ("writes", "GET /api/tasks/{vhost}/{id}", "It asks the workers, through a temporary queue."),
+    (
+        "writes",
+        "GET /api/task(s|-queues)/{vhost}(/{id})?",
+        "A temporary queue gets the workers' events.",
+    ),
     ("grows", "GET /api/tasks/{vhost}/{id}", "It searches the task queues of a virtual host."),
     ("writes", "POST /api/workflow-runs/.*/query", "A query is a message to a worker."),
     (
