@@ -1,4 +1,4 @@
-"""Publishes several messages, each of which succeeds or fails by itself."""
+"""Publishes several messages. Each succeeds or fails by itself."""
 
 from __future__ import annotations
 

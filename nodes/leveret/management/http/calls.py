@@ -34,7 +34,7 @@ _ATTEMPT_ENDS: Final = states.READY_STATES | {states.RETRY, states.SNOOZED}
 
 
 class StoredCall(msgspec.Struct, kw_only=True):
-    """What the broker stores about a call."""
+    """The broker's stored facts about a call."""
 
     message: CallMessage | None
     reported: Task | None

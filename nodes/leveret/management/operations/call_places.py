@@ -29,7 +29,7 @@ from .problems.failure_records import FailedCall, read_failure
 from .queues.leaders import run_as_leader
 
 SEARCH_TIMEOUT_S: Final = 1.0
-"""A long queue takes several searches, each of which continues its index."""
+"""A long queue takes several searches. Each continues the queue's index."""
 RPC_TIMEOUT_S: Final = 2.0
 STEP_MESSAGES: Final = 100
 

@@ -1,4 +1,4 @@
-"""What a program defines and calls: `App`, `Task` and logging."""
+"""The objects that a program defines and calls: `App`, `Task` and logging."""
 
 from __future__ import annotations
 

@@ -684,7 +684,7 @@ class Beat:
             marker = key.sent_marker_batch(batch.messages[-1], found)
         if own_id and self.app.has_results:
             batch.own_ids = numbers_in(batch)
-            batch.is_committed = True  # nobody could be told of a refusal
+            batch.is_committed = True  # no caller would see a refusal
             await CallStart(self.app, batch).announce_async()
         publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
         notify_published = after_publish_notifier(batch)

@@ -1,4 +1,4 @@
-"""What a running task may ask of the worker that runs it."""
+"""The requests that a running task can make to its worker."""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ class Admission:
             retry_headers(request),
             name=self._ownership.call_name(request, delivery),
         ):
-            if facts.delay_s:  # Like short tasks, or many would hold up the calls behind them.
+            if facts.delay_s:  # Count it as a short task, or many would delay the later calls.
                 self._worker.prefetch.record_runtime(0.0)
             return None
         else:

@@ -212,7 +212,7 @@ def _cancel_delayed_command(
 
 
 class Deletion(msgspec.Struct, frozen=True):
-    """What a queue's leader has deleted."""
+    """The result of a deletion by a queue's leader."""
 
     messages: int
     calls: list[DeletedCall] = []

@@ -1,1 +1,1 @@
-"""What a worker knows and keeps before a call starts: prefetch, duplicates and revocations."""
+"""A worker's bookkeeping before a call starts: prefetch, duplicates and revocations."""

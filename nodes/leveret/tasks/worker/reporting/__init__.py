@@ -1,1 +1,1 @@
-"""What a worker publishes about a call: its result, retry, failure, progress and events."""
+"""Publishes a call's result, retry, failure, progress and events."""

@@ -39,7 +39,7 @@ HEARTBEAT_INTERVAL_S: Final = 2.0
 PENDING_EVENTS_MAX: Final = 1_000
 """The maximum number of events that may wait to be sent. Further events are dropped."""
 PENDING_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Likewise for their size, which tracebacks and custom events can make large."""
+"""A limit on their total size, because tracebacks and custom events can be large."""
 
 
 class LamportClock:

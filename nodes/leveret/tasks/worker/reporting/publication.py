@@ -28,7 +28,7 @@ class FollowUps(Enum):
 
 
 class FinalState(Enum):
-    """What the last state of an attempt holds. It is sent last, because it ends redeliveries."""
+    """The kind of an attempt's last state. It is sent last, because it ends redeliveries."""
 
     NONE = auto()
     VALUE = auto()
