@@ -1,5 +1,5 @@
 apiVersion: v2
 name: leveret
 description: A cluster of Leveret, a message broker that speaks RabbitMQ's protocols
-version: 2.0.0
-appVersion: "2.0.0"
+version: 3.0.0
+appVersion: "3.0.0"

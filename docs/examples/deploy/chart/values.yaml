@@ -5,7 +5,7 @@ replicas: null
 #   kubectl exec leveret-0 -- leveret ctl set_global_parameter hold_format true
 # Later, either go back by setting the old image again, or finish the upgrade for good:
 #   kubectl exec leveret-0 -- leveret ctl clear_global_parameter hold_format
-image: leveret:2.0.0
+image: leveret:3.0.0
 # For a private registry, such as [{ name: registry-login }].
 imagePullSecrets: []
 
