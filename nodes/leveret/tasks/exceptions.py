@@ -11,6 +11,8 @@ from typing import Any, NoReturn
 
 import click
 
+from leveret.client.imported_classes import find_class
+
 from .support.public_data import printable
 from .support.stored import current_module
 
@@ -291,18 +293,14 @@ _NON_WORD_CHARACTER = re.compile(r"\W")
 def rebuilt(kind: str, arguments: object, module: str | None = None) -> BaseException:
     """Rebuild the exception of a stored result, using its original class if possible.
 
-    The class is used only if it is already imported and is a subclass of `Exception`. A stored
+    The class is used only if the program imports it and it is a subclass of `Exception`. A stored
     result must not be able to run arbitrary code, and a task's `sys.exit` must not exit the caller.
     In other cases a placeholder class of the same name is created, so that `type(error).__name__`
     and the message are still right.
     """
-    import sys  # noqa: PLC0415 - needed only after a failure
-
     values = list(arguments) if isinstance(arguments, list | tuple) else [arguments]
-    error_class: object = sys.modules.get(current_module(module or "builtins"))
-    for part in kind.split("."):
-        error_class = getattr(error_class, part, None)
-    if isinstance(error_class, type) and issubclass(error_class, Exception):
+    error_class = find_class(current_module(module or "builtins"), kind)
+    if error_class is not None and issubclass(error_class, Exception):
         try:
             return error_class(*values)
         except Exception:  # noqa: BLE001 - its constructor wants something else

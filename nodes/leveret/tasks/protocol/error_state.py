@@ -11,7 +11,6 @@ import dataclasses
 import json
 import math
 import re
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -21,6 +20,7 @@ from pathlib import Path, PurePath
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
+from leveret.client.imported_classes import find_class, find_subclass
 from leveret.tasks.support import public_data
 from leveret.tasks.support.public_data import DEPTH_MAX, peek, safe_text
 from leveret.tasks.support.stored import current_module
@@ -330,17 +330,9 @@ def _status_fields(code: Any) -> dict[str, object]:
     }
 
 
-def _find_class(module: str, qualname: str, *, base: type = object) -> Any:
-    found: object = sys.modules.get(current_module(module))
-    for part in qualname.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    if found is None and base is not object:  # it may be defined in a function
-        classes = [base]
-        for one in classes:  # the list grows
-            classes += type.__subclasses__(one)
-            if _name_of(one) == (module, qualname) and "_is_look_alike" not in vars(one):
-                found = one
-    return found if isinstance(found, type) and issubclass(found, base) else None
+def _find_class(module: str, qualname: str, *, base: type | None = None) -> Any:
+    module = current_module(module)
+    return find_class(module, qualname) if base is None else find_subclass(base, module, qualname)
 
 
 def _look_alike(name: tuple[str, str], bases: tuple[type, ...], text: str) -> Any:
