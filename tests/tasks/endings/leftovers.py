@@ -126,7 +126,7 @@ async def on_asyncio(self, *_, how, document):
     return end(self, "failure" if how == "revoke" else how)
 
 
-@app.task(**OPTIONS, name="trio")
+@app.task(**OPTIONS, name="trio", async_library="trio")
 async def on_trio(self, *_, how, document):
     while is_held(self, how):  # noqa: ASYNC110 - another process sets it
         await trio.sleep(0.01)

@@ -1,7 +1,6 @@
 """`async def` tasks, steps and hooks run on asyncio or trio, and callers use either."""
 
 import asyncio
-import importlib
 import sys
 import threading
 
@@ -17,13 +16,18 @@ from leveret.tasks.exceptions import (
     TaskRevokedError,
     TimeLimitExceeded,
 )
-from leveret.tasks.execution.async_library import choose_library
 from leveret.tasks.signals import Signal
 from leveret.tasks.support import shared_loop
 from leveret.tasks.transport.transports import Transports
 from leveret.tasks.worker import Worker
 from leveret.testing import blocking
 from tests.support.waiting import WITHIN_S
+
+
+@pytest.fixture
+def app(app):
+    app.conf.task_async_library = "asyncio"  # most of these tests run their worker on trio
+    return app
 
 
 async def wait_for(flag):
@@ -243,32 +247,52 @@ async def test_the_wrong_library_gives_an_error_that_names_the_setting(app, leve
         Worker(app)
 
 
-@pytest.mark.parametrize(
-    ("library", "imports", "body"),
-    [
-        ("asyncio", "", "pass"),
-        ("asyncio", "import anyio", "await anyio.sleep(1)"),
-        ("asyncio", "import asyncio, trio", "await asyncio.sleep(1)"),
-        ("trio", "import asyncio, trio", "await trio.sleep(1)"),
-        ("trio", "from trio import sleep", "await sleep(1)"),
-        ("trio", "", "from trio.lowlevel import checkpoint"),
-        ("trio", "import burrow", "await burrow.Client().dig()"),
-        ("trio", "from burrow import client", "await client.dig()"),
-        ("trio", "import trio_websocket", "trio_websocket.open_websocket"),
-    ],
-)
-def test_the_names_in_the_code_choose_the_library(tmp_path, monkeypatch, library, imports, body):
-    name = tmp_path.name
-    (tmp_path / "burrow.py").write_text(
-        "import trio\nclass Client:\n    async def dig(self): trio.sleep\nclient = Client()"
-    )
-    (tmp_path / f"{name}.py").write_text(f"{imports}\nasync def task(): {body}")
-    monkeypatch.syspath_prepend(tmp_path)
-    try:
-        assert library == choose_library(importlib.import_module(name).task, "auto")
-    finally:
-        for module in (name, "burrow"):
-            sys.modules.pop(module, None)
+async def name_the_library():
+    assert trio.sleep is not asyncio.sleep  # the names in the code decide nothing
+    return sniffio.current_async_library()
+
+
+def define_probes(app, setting):
+    """Return a task and a workflow that name their library, and the list of the hook's."""
+    app.conf.task_async_library = setting
+    hooks = []
+
+    @app.on_startup
+    async def start():
+        hooks.append(await name_the_library())
+
+    @app.workflow
+    async def probe(flow):
+        return await flow.call(name_the_library)
+
+    return app.task(name="name")(name_the_library), probe, hooks
+
+
+@pytest.mark.parametrize(("setting", "library"), [("auto", "asyncio"), ("trio", "trio")])
+def test_async_code_runs_on_asyncio_unless_a_setting_says_trio(
+    app, leveret_worker, setting, library
+):
+    task, probe, hooks = define_probes(app, setting)
+
+    with leveret_worker(app):
+        found = [task.delay().get(WITHIN_S), probe.delay().result(WITHIN_S), task.apply().get()]
+
+    assert [library] * 4 == found + hooks
+
+
+@pytest.mark.parametrize(("setting", "library"), [("auto", "trio"), ("asyncio", "asyncio")])
+async def test_a_worker_in_a_trio_program_runs_async_code_on_trio(
+    app, leveret_worker, setting, library
+):
+    task, probe, hooks = define_probes(app, setting)
+
+    async with leveret_worker(app):
+        eager = await trio.to_thread.run_sync(task.apply)
+        found = [await (await task.send()), await (await probe.send()), eager.get()]
+
+    assert [library] * 4 == found + hooks
+    assert "asyncio" == (await trio.to_thread.run_sync(task.apply)).get()
+    await trio.to_thread.run_sync(app.close)
 
 
 def test_eager_calls_use_the_same_loop_and_hooks(app):
@@ -301,20 +325,6 @@ def test_an_eager_function_runs_between_the_hooks(app):
         work.apply()
 
     assert ["start", "work", "work", "stop"] == [name for name, _ in seen]
-
-
-def test_a_worker_in_a_plain_test_runs_hooks_on_asyncio(app, leveret_worker):
-    libraries = []
-    namespace = {
-        "__name__": "tokens",
-        "libraries": libraries,
-        "name": sniffio.current_async_library,
-    }
-    exec("async def hook(): libraries.append(name())", namespace)
-    app.on_startup(namespace["hook"])
-
-    with leveret_worker(app):
-        assert ["asyncio"] == libraries
 
 
 def test_concurrent_eager_calls_wait_for_the_startup_hook(app):

@@ -334,7 +334,7 @@ def test_the_reply_to_a_terminate_by_stamp_counts_the_tasks(app, leveret_blockin
     app.conf.broker_url = leveret_blocking_broker.url
     started = threading.Event()
 
-    @app.task
+    @app.task(async_library="trio")
     async def wait():
         started.set()
         await trio.sleep_forever()

@@ -154,7 +154,7 @@ async def test_a_step_may_be_a_coroutine_for_asyncio(app, leveret_worker, autoju
     @app.workflow
     async def main(flow):
         found = [await flow.call_asyncio(fetch, number) for number in (1, 2)]
-        for call in (flow.call_asyncio(fetch, 0), flow.call(asyncio.sleep, 0, "slept")):
+        for call in (flow.call_asyncio(fetch, 0), flow.call_asyncio(asyncio.sleep, 0, "slept")):
             try:
                 found.append(await call)
             except ZeroDivisionError as error:
@@ -162,10 +162,10 @@ async def test_a_step_may_be_a_coroutine_for_asyncio(app, leveret_worker, autoju
         return found
 
     async with leveret_worker(app):
-        (one, loop), (half, same), failure, detected = await (await main.send())
+        (one, loop), (half, same), failure, slept = await (await main.send())
 
     assert (1, 0.5, loop, "division by zero") == (one, half, same, failure)
-    assert "slept" == detected
+    assert "slept" == slept
 
 
 @KILLS

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from leveret.tasks.support import shared_loop
 
-from .async_library import run_async_function
+from .async_library import ASYNCIO, choose_library, run_on
 from .lifespan_thread import LifespanThread, is_in_startup_hook
 
 if TYPE_CHECKING:
@@ -47,6 +47,9 @@ class Lifespan:
         self.shutdown_hooks: list[_Entry] = []
         self.is_in_child = False
         """Whether this is a worker's child process, which some hooks have opted out of."""
+        self.default_library = ASYNCIO
+        """What async code runs on unless an option decides. It is trio while a worker runs in the
+        program's own trio loop, because the tasks may share objects with that program."""
         self.thread: LifespanThread | None = None
         """Where the hooks have run, if no worker has run them."""
         self._thread_lock = threading.Lock()
@@ -118,18 +121,28 @@ class Lifespan:
             self._started_in_pid = None
 
     @asynccontextmanager
-    async def for_worker(self) -> AsyncGenerator[None]:
+    async def for_worker(self, default_library: str) -> AsyncGenerator[None]:
         """Start before the block, and stop after it, unless another worker is still running."""
-        await self.start()
+        if not self._worker_count:  # the hooks run only for the first one
+            self.default_library = default_library
         self._worker_count += 1
         try:
+            await self.start()
             yield
         finally:
             self._worker_count -= 1
-            await self.stop()
+            try:
+                await self.stop()
+            finally:
+                if not self._worker_count:
+                    self.default_library = ASYNCIO
+
+    def choose_library(self, option: str | None = None) -> str:
+        """Return "asyncio" or "trio". Without a task's `option`, the app's setting applies."""
+        return choose_library(option or self._conf.task_async_library, self.default_library)
 
     def _select(self, entries: list[_Entry]) -> list[Hook]:
         return [one.hook for one in entries if one.in_child_processes or not self.is_in_child]
 
     async def _run(self, hook: Hook) -> None:
-        await run_async_function(hook, self._conf.task_async_library)
+        await run_on(self.choose_library(), hook)

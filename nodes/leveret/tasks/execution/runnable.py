@@ -52,7 +52,6 @@ from leveret.tasks.support.shared_loop import running_loop
 from leveret.tasks.support.type_variables import P, R, T
 from leveret.tasks.support.unused_keywords import warn_of_unknown
 
-from .async_library import choose_library
 from .call_log import refuse_output_in_fork
 from .step_errors import is_step
 from .validation import MisfitHandler, TypeConverter
@@ -118,11 +117,10 @@ class RunnableTask(TaskOptions, Generic[P, R, T]):  # noqa: UP046 - shared defau
         function = self.run.func if isinstance(self.run, partial) else self.run
         return _is_async(getattr(function, "__func__", function))
 
-    def _choose_async_library(self, conf: Any) -> str:
+    def _choose_async_library(self, app: Any) -> str:
         """Return whether this `async def` task runs on "asyncio" or on "trio"."""
-        # Tracing libraries wrap `run`, so prefer the function as it was defined.
-        function = getattr(self, "__wrapped__", None) or self.run
-        return choose_library(function, resolve_option(self, "async_library", conf))
+        library: str = app._lifespan.choose_library(self.async_library)
+        return library
 
     @cached_property
     def _type_converter(self) -> TypeConverter | None:

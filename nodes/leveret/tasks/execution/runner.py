@@ -289,7 +289,7 @@ async def run_async_task(
     """
     if task.app._lifespan.needs_start:  # an eager call, or a task that is isolated in a process
         await task.app._lifespan.start()
-    library = task._choose_async_library(task.app.conf)
+    library = task._choose_async_library(task.app)
     run = partial(_run_in_current_loop, task, request, library, on_start)
     return await run_on(library, run, partial(stop_delay_s, request.task_context))
 
@@ -360,7 +360,7 @@ async def run_with_time_limits(
     hard, soft = limits
     is_soft = soft is not None and (hard is None or soft <= hard)
     error = SoftTimeLimitExceeded(soft) if is_soft else TimeLimitExceeded(hard)
-    if task._choose_async_library(cast("Any", task).app.conf) == TRIO:
+    if task._choose_async_library(cast("Any", task).app) == TRIO:
         return fail_externally(task, request, error)
     # The hooks may block, and the shared loop may be blocked.
     return await trio.to_thread.run_sync(fail_externally, task, request, error)
@@ -368,7 +368,7 @@ async def run_with_time_limits(
 
 async def call_async_task(task: AnyTask, /, *args: Any, **kwargs: Any) -> Any:
     """Call an `async def` task directly, without its hooks, on its library."""
-    return await run_on(task._choose_async_library(task.app.conf), task._bind(*args, **kwargs))
+    return await run_on(task._choose_async_library(task.app), task._bind(*args, **kwargs))
 
 
 async def call_async_errback(task: AnyTask, error: BaseException, call: Callable[[], Any]) -> None:
@@ -383,7 +383,7 @@ async def call_async_errback(task: AnyTask, error: BaseException, call: Callable
 
     origin = error.__traceback__
     try:
-        await run_on(task._choose_async_library(task.app.conf), handle)
+        await run_on(task._choose_async_library(task.app), handle)
     finally:
         error.__traceback__ = origin  # the frame of `handle` refers to the error
 

@@ -32,7 +32,7 @@ from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.execution import log_capture
-from leveret.tasks.execution.async_library import ASYNCIO, TRIO, fallback_library
+from leveret.tasks.execution.async_library import ASYNCIO, TRIO
 from leveret.tasks.execution.kept_log import check_broker_keeps_logs
 from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.protocol.worker_names import worker_direct
@@ -199,7 +199,7 @@ class Worker(WorkerState):
             # Raises now if the rate is invalid.
             parse_rate(resolve_option(task, "rate_limit", app.conf))
             if task.is_async:
-                task._choose_async_library(app.conf)  # raises now if the setting is invalid
+                task._choose_async_library(app)  # raises now if the setting is invalid
         permits.check_limits(app.tasks.values())
         self.events.muted_tasks = frozenset(
             one.name for one in app.tasks.values() if not one.send_events
@@ -520,12 +520,9 @@ class Worker(WorkerState):
     @asynccontextmanager
     async def _run_lifespan(self) -> AsyncGenerator[None]:
         """Run the app's start-up and shutdown hooks around the block."""
-        token = fallback_library.set(ASYNCIO if self.has_own_loop else TRIO)
-        try:
-            async with self.app._lifespan.for_worker():
-                yield
-        finally:
-            fallback_library.reset(token)
+        library = self._start_details.default_library = ASYNCIO if self.has_own_loop else TRIO
+        async with self.app._lifespan.for_worker(library):
+            yield
 
     @asynccontextmanager
     async def _shutting_down(self) -> AsyncGenerator[None]:

@@ -21,12 +21,7 @@ from leveret.task_protocol.labels import Labels, with_labels
 from leveret.task_protocol.work_reports import HANGING_STEP, RunningWork, WorkReport
 from leveret.tasks import signals, states
 from leveret.tasks.execution import hook_thread
-from leveret.tasks.execution.async_library import (
-    ASYNCIO,
-    choose_library,
-    explain_wrong_library,
-    run_on,
-)
+from leveret.tasks.execution.async_library import ASYNCIO, run_on
 from leveret.tasks.execution.call_log import current_log, refuse_output_in_fork
 from leveret.tasks.execution.kept_log import KeptLog
 from leveret.tasks.execution.record_writer import RecordWriter
@@ -268,16 +263,11 @@ class Attempt:
         return await self._run_async(lambda: value) if inspect.iscoroutine(value) else value
 
     async def _run_async(self, function: Callable[[], Awaitable[object]]) -> object:
-        setting = ASYNCIO if self._step.on_asyncio else self._app.conf.task_async_library
-        library = choose_library(self._call, setting)
-        try:
-            if hook_thread.is_needed(RunnableTask, library):
-                call = partial(self._call_as_task, partial(hook_thread.wait_for, function))
-                return await run_on(library, partial(hook_thread.run, call))
-            return await run_on(library, partial(self._await_as_task, function))
-        except Exception as error:
-            explain_wrong_library(error, library)
-            raise
+        library = ASYNCIO if self._step.on_asyncio else self._app._lifespan.choose_library()
+        if hook_thread.is_needed(RunnableTask, library):
+            call = partial(self._call_as_task, partial(hook_thread.wait_for, function))
+            return await run_on(library, partial(hook_thread.run, call))
+        return await run_on(library, partial(self._await_as_task, function))
 
     def _call_as_task(self, function: Callable[[], object]) -> object:
         with self._as_task() as results:

@@ -11,7 +11,7 @@ async def wait_for_loop(proceed: Proceed, start: Start) -> TaskResult:
     """Wait while the loop is blocked. Meanwhile, the call may go to another worker."""
     loop = start.worker.asyncio_loop
     task = start.attempt.task
-    if loop.is_blocked and task._choose_async_library(start.worker.app.conf) == ASYNCIO:
+    if loop.is_blocked and task._choose_async_library(start.worker.app) == ASYNCIO:
         start.attempt.claim.wait_for(Resource.ASYNCIO_LOOP)
         await loop.wait_until_free()
     return await proceed(start)

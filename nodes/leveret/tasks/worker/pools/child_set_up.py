@@ -18,6 +18,7 @@ from leveret.tasks import signals
 from leveret.tasks.app.loader import find_app
 from leveret.tasks.bootsteps import Blueprint
 from leveret.tasks.config import dialects
+from leveret.tasks.execution.async_library import ASYNCIO
 from leveret.tasks.support import gevent_loop
 
 from .portable import portable
@@ -41,6 +42,8 @@ class WorkerStart:
     """The values of the options that the project has added to the command."""
     command_options: Mapping[str, object] | None = None
     """The `options` of `celeryd_init`, or None if the worker didn't send that signal."""
+    default_library: str = ASYNCIO
+    """What the worker runs async code on, unless an option decides."""
 
     def __getstate__(self) -> dict[str, Any]:
         """Keep an option that can't be pickled, such as an open file, from stopping the child."""
@@ -56,6 +59,7 @@ def set_up_spawned_child(start: WorkerStart) -> Generator[App]:
     """Import the app, and set it up for a block. The errors of the project's code propagate."""
     app = find_app(start.app_name)
     app._lifespan.is_in_child = True  # an eager call in a handler runs the hooks
+    app._lifespan.default_library = start.default_library
     if preload := app.user_options["preload"]:
         options = {option.name: start.user_options.get(option.name) for option in preload}
         _send(signals.user_preload_options, None, app=app, options=options)
