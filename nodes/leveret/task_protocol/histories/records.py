@@ -14,7 +14,7 @@ import msgspec
 
 from . import names, run_states
 
-RECORD_FORMAT: Final = 4
+RECORD_FORMAT: Final = 5
 """The `format` of the start records and the workers' records that this version writes."""
 KEPT_KEYS_VERSION: Final = "leveret: this retry needs a worker of version 2.0 or later"
 """The name of the version record after which a retry keeps keys. A worker that would derive other

@@ -24,7 +24,6 @@ from leveret.task_protocol.histories.records import (
     Signal,
     StepClosed,
     StepDone,
-    StepError,
     StepFailed,
     StepRecord,
     StepStarted,
@@ -115,6 +114,7 @@ class Replay:
         """The last position at which, as the history shows, the code has done something."""
         self._last_step_position = -1
         """The same, but only for steps."""
+        self._last_old_position: float = -1
 
     def emit(self, value: object) -> None:
         """Note a value of output, also in a repeat. The record shows whether it is stored."""
@@ -147,13 +147,12 @@ class Replay:
         """Call a function with this replay and the run's arguments, once the history is read."""
         self._function = function
         start_record = self.history.latest_start
-        events = self.history.events
         assert start_record is not None
         self.now_ms = start_record.at_ms
         self._key_version = histories.KeyVersion(self.history, _weakly(self._store_version))
-        for event in events:
-            if event.epoch and isinstance(event, StepRecord):
-                self._last_step_position = max(self._last_step_position, _used_position(event))
+        written = (one for one in self.history.step_events if one.epoch)
+        self._last_step_position = max(map(histories.used_position, written), default=-1)
+        self._last_old_position = histories.last_position_with_old_rules(self.history)
         versions = (one.after for one in self.history.versions.values())
         self._last_used_position = max([self._last_step_position, *versions])
         args, kwargs = self.decode_for_code(start_record)
@@ -250,6 +249,10 @@ class Replay:
         if name not in self._versions and histories.all_know_rules(self.history):
             self._decide(name, is_new=True)
         return self.version(name, is_retired=False)
+
+    def follows_current_rules(self) -> bool:
+        """Return False if a worker before release 3.0 has executed the code that runs now."""
+        return self.scheduler.record_number > self._last_old_position
 
     @property
     def is_repeating(self) -> bool:
@@ -470,13 +473,6 @@ def _matches(digests: calls.Digests, record: StepRecord) -> bool:
         return record.arguments in {digests.outline, digests.outline_without_defaults}
     whole = record.values or record.arguments
     return whole == digests.whole or (record.non_defaults or whole) == digests.without_defaults
-
-
-def _used_position(written: StepRecord) -> int:
-    """Return the last position that the code must have reached for a worker to write a record."""
-    if isinstance(written, StepError) and written.is_cancelled:
-        return written.position - 1
-    return written.after
 
 
 def _has_version(written: Record, name: str) -> bool:

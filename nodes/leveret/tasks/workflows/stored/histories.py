@@ -6,12 +6,13 @@ for cancels and signals. Each change is a version of Leveret's own, like those o
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Final
 
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Record, Restart, Version
+from leveret.task_protocol.histories.records import Record, Restart, StepError, StepRecord, Version
 from leveret.task_protocol.histories.signal_keys import is_keyed_id
 from leveret.tasks.workflows.scheduler import RULES
 
@@ -29,6 +30,8 @@ RULES_FORMAT: Final = 3
 """The first format of records whose writers know the scheduler's `RULES`."""
 ARGUMENT_CHECKS_FORMAT: Final = 4
 """The first format of runs that are paused by default if a step gets wrong arguments."""
+CURRENT_RULES_FORMAT: Final = 5
+"""The first format of records whose writers have the rules of release 3.0."""
 OWN_VERSIONS: Final = frozenset(
     {OWN_KEYS_VERSION, SET_ASIDE_VERSION, EXACT_VALUES_VERSION, SIGNAL_KEYS_VERSION, *RULES}
 )
@@ -43,6 +46,30 @@ def all_know_rules(history: History) -> bool:
     """Return whether a run's caller and all its workers so far have the scheduler's rules."""
     written = (history.latest_start, *filter(attrgetter("epoch"), history.events))
     return all(record is not None and knows_rules(record) for record in written)
+
+
+def has_current_rules(written: Record) -> bool:
+    """Return whether the writer of a record has the rules of release 3.0."""
+    return written.format >= CURRENT_RULES_FORMAT
+
+
+def last_position_with_old_rules(history: History) -> float:
+    """Return the last position at which a worker before release 3.0 has acted for the code, or -1.
+
+    Up to there, a replay must do what that worker did. Such a worker may also take over a newer
+    run. It goes on only if its own rules lead to the recorded steps, and pauses the run otherwise.
+    """
+    if history.end_record is not None and not has_current_rules(history.end_record):
+        return math.inf
+    steps = (one for one in history.step_events if one.epoch and not has_current_rules(one))
+    return max(map(used_position, steps), default=-1)
+
+
+def used_position(written: StepRecord) -> int:
+    """Return the last position that the code must have reached for a worker to write a record."""
+    if isinstance(written, StepError) and written.is_cancelled:
+        return written.position - 1
+    return written.after
 
 
 def checks_arguments(history: History, *written: Record) -> bool:
