@@ -16,6 +16,8 @@ from uuid import UUID
 
 import msgspec
 
+from .keys import text_of
+
 LABELS_HEADER: Final = "x-labels"
 LABELS_ARGUMENT: Final = "x-labels"
 LABELS_MAX: Final = 10
@@ -71,13 +73,10 @@ def _check_name(name: object) -> str:
 
 
 def _check_value(name: str, value: object) -> str:
-    if isinstance(value, Enum):
-        value = value.value
-    if isinstance(value, bool) or not isinstance(value, str | int | UUID):
+    if (text := text_of(value)) is None:
         raise TypeError(
             f"the label {name} must be a string, an integer or a UUID, not {value!r:.80}"
         )
-    text = str.__str__(value) if isinstance(value, str) else str(value)
     if not 0 < len(text) <= VALUE_LENGTH_MAX or not text.isprintable():
         raise ValueError(
             f"the label {name} must have 1 to {VALUE_LENGTH_MAX} printable characters, but it is "

@@ -5,7 +5,6 @@ Spec: docs/decisions/0043-the-catalog-holds-the-numbers-of-limits.md.
 
 from __future__ import annotations
 
-import json
 import math
 from hashlib import sha256
 from typing import Final
@@ -41,15 +40,6 @@ def pace_of(backlog: Backlog, numbers: Numbers) -> Pace:
     # would do that too, but it would also limit how many calls can run at once.
     threshold = DELIVERIES_PER_PERMIT * calls + RATE_THRESHOLD_MARGIN
     return Pace(0, rate * DELIVERY_RATE_FACTOR, threshold, numbers.has_cost)
-
-
-def key_forms(key: str) -> set[str]:
-    """Return the texts that a paused key can have in calls and runs.
-
-    Those escape it as JSON does, which an operator doesn't. They hash a long or hidden one.
-    """
-    texts = {key, json.dumps(key).strip('"')}
-    return texts | {sha256(text.encode()).hexdigest() for text in texts}
 
 
 def presence_key(name: str, app: str, numbers: Numbers) -> str:

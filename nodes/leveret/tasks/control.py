@@ -19,6 +19,7 @@ from leveret.client.lowlevel import next_within
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
 from leveret.task_protocol.ids import id_text
+from leveret.task_protocol.keys import spellings
 from leveret.task_protocol.lifetimes import KEEP_HEADER, keep_header
 from leveret.task_protocol.locks import KEY_HEADER
 from leveret.task_protocol.names import RESULT_STREAM
@@ -303,7 +304,10 @@ class Control:
             ImproperlyConfigured: the stamps are malformed.
         """
         require_own_broker(self.app, options)
-        stamps = stamps_of(headers)
+        stamps = {
+            name: [one for value in as_list(values) for one in spellings(value)]
+            for name, values in stamps_of(headers).items()
+        }
         arguments = {"headers": stamps, "terminate": terminate}
         signal = _signal_to_store(arguments, destination, options)
         revoke = partial(revocations.revoke, stamps=stamps, signal=signal)

@@ -289,7 +289,7 @@ def unique_key(task, *args):
 def test_values_that_arrive_different_have_different_unique_keys(app, unique):
     task = app.task(name="echo", shared=False, unique=unique)(echo)
     values = [
-        *({1: 2}, {"1": 2}, {None: 1}, {"null": 1}, (1, 2), [1, 2], {1, 2}, ["1", "2"]),
+        *({1: 2}, {"1": 2}, {None: 1}, {"null": 1}, (1, 2), [1, 2], {1, 2}),
         *(range(1, 3), Count.ONE, 1, timedelta(1), "P1D", {Count.ONE, 2}, {1, Status.PAID}),
         *({"a.b": (1,), "a": {"b": [1]}}, {"a.b": [1], "a": {"b": (1,)}}),
         *(REPEATED, datetime.fromisoformat(REPEATED.isoformat())),

@@ -22,6 +22,7 @@ from leveret.tasks.exceptions import (
     Reject,
     TaskRevokedError,
 )
+from leveret.tasks.protocol.call_keys import key_from
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.transport.unique_keys import (
     CallLocation,
@@ -371,8 +372,10 @@ async def test_a_retry_that_cannot_be_sent_gives_the_key_back(app, leveret_worke
 
 def test_equal_arguments_give_the_same_key_under_any_hash_seed():
     text = """
-from leveret.tasks.transport.unique_keys import key_queue_name
-print(key_queue_name("", "feed", [{"fox", "hare", "owl"}]))
+from dataclasses import make_dataclass
+from leveret.tasks.protocol.call_keys import key_from
+names = {"fox", "hare", "owl"}
+print(key_from("feed", [names, make_dataclass("Guests", ["names"])(names)]))
 """
     names = {
         subprocess.run(
@@ -386,7 +389,7 @@ print(key_queue_name("", "feed", [{"fox", "hare", "owl"}]))
 
     assert 1 == len(names)
     with pytest.raises(ImproperlyConfigured, match="arguments that have plain values"):
-        key_queue_name("", "feed", object())
+        key_from("feed", object())
 
 
 async def test_none_is_a_valid_unique_argument(app, leveret_worker, autojump_clock):

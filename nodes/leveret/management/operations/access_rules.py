@@ -23,6 +23,7 @@ from leveret.broker.channels.operations.names import locked_queue_error
 from leveret.broker.outside_users import settle
 from leveret.broker.stream_arguments import is_stream, not_supported_error
 from leveret.task_protocol.histories.names import history_queue_name
+from leveret.task_protocol.keys import fold_uuid
 from leveret.task_protocol.names import REVOCATION_STREAM
 
 from .catalog_access import vhost_not_found
@@ -247,9 +248,9 @@ class QueueAccess(VhostAccess):
 
 
 def history_queue_candidates(workflow: str, run: str) -> list[str]:
-    """Return the queues that a request may mean: as typed, and without pasted spaces."""
+    """Return the queues that a request may mean: as typed, and as a program would write it."""
     typed = history_queue_name(workflow, run)
-    trimmed = history_queue_name(workflow.strip(), run.strip())
+    trimmed = history_queue_name(workflow.strip(), fold_uuid(run.strip()))
     return [typed] if trimmed == typed else [typed, trimmed]
 
 

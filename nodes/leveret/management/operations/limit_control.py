@@ -23,7 +23,8 @@ from leveret.broker.task_limits import (
 from leveret.catalog.commands import ClearParameter, Command
 from leveret.catalog.model import Entity
 from leveret.extensions.task_limits import LimitStatus, Numbers, Pause, read_rate
-from leveret.task_protocol.limits import LIMIT_QUEUE_PREFIX, QUEUE_NAME_PART_MAX, key_forms
+from leveret.task_protocol.keys import key_forms, short_key
+from leveret.task_protocol.limits import LIMIT_QUEUE_PREFIX, QUEUE_NAME_PART_MAX
 from leveret.transport import Format
 
 from .access_rules import VHOST_CONTENTS_ACCESS, may_use_queue
@@ -41,7 +42,6 @@ PERMITS_MAX: Final = 100_000
 PAUSE_MAX_S: Final = 7 * 86_400
 PAUSES_MAX: Final = 1_000
 """How many keys of one limit may be paused. Each worker gets them all with each change."""
-KEY_LENGTH_MAX: Final = 200
 KEYS_SHOWN: Final = 3
 
 KeyOption = Annotated[str | None, Option("Only the calls with this value of limit_by.")]
@@ -153,6 +153,7 @@ async def pause_task_limit(
     if not 0 <= seconds <= PAUSE_MAX_S:
         raise OperationError("refused", f"a pause lasts between 0 and {PAUSE_MAX_S:,} seconds")
     status = await _find(context, vhost, name, key)
+    key = key and short_key(key)
     now_ms = context.clock.now_ms()
     pause = Pause(key, now_ms + math.ceil(seconds * 1000) + 1)  # The clock rounds down.
     if any(one.key == key and one.until_ms >= pause.until_ms for one in status.pauses):
@@ -215,8 +216,6 @@ async def _find(context: NodeContext, vhost: str, name: str, key: str | None = N
         )
     if key is not None and not status.has_keys:
         raise OperationError("refused", f"the limit {name} has no limit_by", remedy="omit the key")
-    if key is not None and len(key) > KEY_LENGTH_MAX:
-        raise OperationError("refused", f"a key has at most {KEY_LENGTH_MAX} characters")
     return status
 
 
@@ -323,7 +322,8 @@ def _print_numbers(target: CommandTarget, reply: TaskLimit) -> None:
 @pause_task_limit.command()
 def _print_pause(target: CommandTarget, reply: TaskLimit, key: str | None) -> None:
     subject = f"the limit {reply.name}" if key is None else f"the key {key}"
-    ends = [format_utc_time(one.until_ms) for one in reply.pauses if one.key == key]
+    stored = key and short_key(key)
+    ends = [format_utc_time(one.until_ms) for one in reply.pauses if one.key == stored]
     state = f"is paused until {ends[0]}" if ends else "has no pause of its own"
     target.print_result(reply, f"{subject} {state}")
 

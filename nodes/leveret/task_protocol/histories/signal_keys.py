@@ -10,6 +10,8 @@ from hashlib import blake2b
 from typing import Final
 from uuid import UUID
 
+from leveret.task_protocol.keys import text_of
+
 SignalKey = str | int | UUID
 KEYS_KEPT: Final = 1_000
 """How many keys from before its previous restart a run keeps."""
@@ -22,12 +24,12 @@ def key_text(key: SignalKey) -> str:
     Raises:
         TypeError, ValueError: the value can't be a key.
     """
-    if isinstance(key, bool) or not isinstance(key, SignalKey):
+    if (text := text_of(key)) is None:
         raise TypeError(f"a signal's key must be a string, an integer or a UUID, not {key!r}")
     # Such a key is a missing header or field, and would make all signals repeats of the first.
-    if not str(key).strip():
+    if not text.strip():
         raise ValueError("a signal's key must not be empty. To send it without a key, omit the key")
-    return str(key)
+    return text
 
 
 def keyed_id(name: str, key: SignalKey) -> str:

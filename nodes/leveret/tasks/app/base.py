@@ -31,6 +31,7 @@ from typing import (
 from weakref import WeakSet
 
 from leveret.extensions.task_limits import ChangeLimit
+from leveret.task_protocol.keys import key_text
 from leveret.tasks import signals
 from leveret.tasks.app import discovery
 from leveret.tasks.bootsteps import Step
@@ -66,7 +67,6 @@ from leveret.tasks.support.unused_keywords import check_unused, warn_of_unknown
 from leveret.tasks.support.version import version
 from leveret.tasks.transport import Endpoint
 from leveret.tasks.transport.memory_broker import is_memory_url, memory_url
-from leveret.tasks.transport.unique_keys import key_text
 from leveret.tasks.workflows import Flow, Workflow
 from leveret.tasks.workflows.options import Duration
 
@@ -943,7 +943,7 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
         def name_entry() -> str:
             if not (shows_arguments and self.conf.is_known_true("task_hide_arguments")):
                 return readable
-            digest = key_text(call.task, readable, is_hidden=True)[:_ENTRY_DIGEST_LENGTH]
+            digest = key_text(readable, is_hidden=True)[:_ENTRY_DIGEST_LENGTH]
             return f"{call.task}({digest})"
 
         name = name_entry()

@@ -1,37 +1,53 @@
-"""Finds what tells arguments apart whose JSON is the same, such as `(1, 2)` and `[1, 2]`.
+"""Finds what tells arguments apart whose key text is the same, such as `(1, 2)` and `[1, 2]`.
 
-Unlike a type tag, this depends neither on modules nor on the order of dictionaries and sets.
+A duplicate is dropped, so `unique` must not mistake one for the other. Unlike a type tag, this
+depends neither on modules nor on the order of dictionaries and sets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import json
+from collections.abc import Iterator
 from datetime import datetime, timedelta
 from enum import Enum
 from typing import Any
 
-from leveret.client.type_tags import PLAIN_TYPES, fields_of
+from leveret.client.type_tags import fields_of
+from leveret.tasks.protocol.call_keys import key_from
 from leveret.tasks.protocol.time_zones import zone_name
-from leveret.tasks.transport.unique_keys import key_text
 
 
-def forms_in(task: str, value: Any, path: tuple[object, ...] = ()) -> Iterator[str]:
+def types_in(value: object) -> Iterator[str]:
+    """Yield the place, the class and the set fields of each model, struct and dataclass."""
+    for path, part in _parts_of(value):
+        if fields_of(kind := type(part)) is not None:
+            place = "".join(f".{step}" for step in path)
+            yield f"{place} {kind.__name__} {sorted(getattr(part, '__pydantic_fields_set__', ()))}"
+
+
+def forms_in(value: object) -> Iterator[str]:
     """Yield the place and the form of each part that JSON would change. Plain data has none."""
-    if form := _form_of(value):
-        yield key_text(task, [path, form])
-    kind: type = type(value)
-    parts: Iterable[tuple[object, object]] = ()
-    if (fields := fields_of(kind)) is not None:
+    for path, part in _parts_of(value):
+        if form := _form_of(part):
+            yield json.dumps([path, form], sort_keys=True)
+
+
+def _parts_of(
+    value: Any, path: tuple[object, ...] = ()
+) -> Iterator[tuple[tuple[object, ...], Any]]:
+    yield path, value
+    parts: Iterator[tuple[object, object]] = iter(())
+    if (fields := fields_of(type(value))) is not None:
         parts = ((name, getattr(value, name, None)) for name in fields)
     elif isinstance(value, dict):
-        parts = value.items()
+        parts = ((key_from("a call", key), item) for key, item in value.items())
     elif isinstance(value, list | tuple):
         parts = enumerate(value)
     elif isinstance(value, set | frozenset):
-        parts = ((item, item) for item in value)
-    for key, part in parts:
-        if type(part) not in PLAIN_TYPES:
-            yield from forms_in(task, part, (*path, key))
+        parts = ((key_from("a call", item), item) for item in value)
+    for step, part in parts:
+        if type(part) not in {str, int}:
+            yield from _parts_of(part, (*path, step))
 
 
 def _form_of(value: object) -> str | None:
@@ -42,6 +58,10 @@ def _form_of(value: object) -> str | None:
         return "set"
     if isinstance(value, datetime):
         return zone_name(value)
-    if isinstance(value, Enum) and not isinstance(value, str | int | float):
-        return f"enum {type(value).__name__}"
+    if (
+        isinstance(value, Enum)
+        and not isinstance(value, int | float)
+        and not isinstance(value.value, str)
+    ):
+        return f"enum {type(value).__name__}"  # `auto()` gives all enums the same numbers
     return next((one.__name__ for one in (tuple, range, timedelta) if isinstance(value, one)), None)

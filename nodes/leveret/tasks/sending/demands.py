@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from leveret.extensions.task_limits import read_rate
 from leveret.tasks.config.limits import ClusterLimit, limits_of
 from leveret.tasks.exceptions import CostTooHigh, InvalidTaskError
-from leveret.tasks.transport.unique_keys import key_value
+from leveret.tasks.protocol.call_keys import key_from, key_value
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from leveret.tasks.execution.runnable import RunnableTask
     from leveret.tasks.protocol.message import Request
@@ -54,11 +54,28 @@ def combine(calls: Sequence[Sequence[Demand]]) -> list[Demand]:
 
 
 def key_of(task: RunnableTask[..., Any, Any], key_option: object, request: Request) -> object:
-    """Return a call's key. A key function gets the arguments as their annotated types."""
-    call = request.args, request.kwargs
-    if callable(key_option):
-        call = task._convert_arguments(*call)
-    return key_value(key_option, task.run, *call)
+    """Return a call's key, as `key_data` does."""
+    return key_from(task.name, argument_of(task, key_option, request.args, request.kwargs))
+
+
+def argument_of(
+    task: RunnableTask[..., Any, Any],
+    option: object,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+) -> object:
+    """Return what an option selects from the arguments as the task's function will get them.
+
+    So it doesn't matter whether a caller or a worker asks, or how the caller has written a value.
+    """
+    if not option:
+        return None
+    try:
+        args, kwargs = task._convert_arguments(args, kwargs)
+    except Exception:  # the worker fails such a call, and says why
+        if callable(option):
+            raise
+    return key_value(option, task.run, args, kwargs)
 
 
 def cost_of(task: RunnableTask[..., Any, Any], limit: ClusterLimit, request: Request) -> float:
@@ -71,7 +88,11 @@ def cost_of(task: RunnableTask[..., Any, Any], limit: ClusterLimit, request: Req
         return 1.0
     subject = f"the cost of the task {task.name} under the limit {limit.name}"
     try:
-        cost = limit.cost if isinstance(limit.cost, Real) else key_of(task, limit.cost, request)
+        cost = (
+            limit.cost
+            if isinstance(limit.cost, Real)
+            else argument_of(task, limit.cost, request.args, request.kwargs)
+        )
         number = float(cost) if isinstance(cost, Real) else math.nan
     except Exception as error:
         raise InvalidTaskError(f"cannot compute {subject}: {type(error).__name__}") from error

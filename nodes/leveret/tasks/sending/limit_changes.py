@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from leveret.extensions.task_limits import ChangeLimit, LimitsReply
+from leveret.task_protocol.keys import key_text
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
+from leveret.tasks.protocol.call_keys import key_from
 from leveret.tasks.support.current import current_call
-from leveret.tasks.transport.unique_keys import key_text
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -39,7 +40,8 @@ def _prepare(app: App, request: ChangeLimit, key: object) -> Operation[LimitsRep
     if app.conf.task_always_eager or (call and call[1].is_eager):
         return None
     if key is not None:
-        text = key_text(request.name, key, is_hidden=bool(call and call[1]._hides_arguments))
+        is_hidden = bool(call and call[1]._hides_arguments)
+        text = key_text(key_from(request.name, key), is_hidden=is_hidden)
         request = msgspec.structs.replace(request, key=text)
     return partial(_ask_node, request)
 

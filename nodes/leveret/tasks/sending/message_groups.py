@@ -8,12 +8,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.extensions.task_limits import Backlog
+from leveret.task_protocol.keys import key_text
 from leveret.task_protocol.limits import DELIVERIES_PER_PERMIT, pace_of
 from leveret.task_protocol.work_reports import AT_MOST
 from leveret.tasks.config.limits import ClusterLimit, check_at_most, limits_of
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.transport.unique_keys import check_key_option, key_text
+from leveret.tasks.protocol.call_keys import check_key_option
 
 from .demands import check_costs, cost_of, key_of
 
@@ -67,7 +68,7 @@ def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[s
     is_hidden = request._hides_arguments
     if task.ordered_by:
         key = key_of(task, task.ordered_by, request)
-        return ordered_headers(group_name("ordered", task.name, key, is_hidden=is_hidden))
+        return ordered_headers(group_name("ordered", key, is_hidden=is_hidden))
     # A message has only one group, so the broker holds back the backlog of the narrowest limit.
     limit = next(iter(limits_of(task)), None)
     if task.fair_by and not (limit and task.fair_by == limit.key_option):
@@ -75,7 +76,7 @@ def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[s
         if limit and not limit.key_option:
             # Otherwise one key's backlog would move to the workers, and wait there in order.
             return _limit_headers(task, request, limit, key)
-        name = group_name("fair", task.name, key, is_hidden=is_hidden)
+        name = group_name("fair", key, is_hidden=is_hidden)
         return {GROUP_HEADER: name} if name else {}
     if limit is None:
         return {}
@@ -143,7 +144,7 @@ def _limit_headers(
     Their numbers apply only until a worker has declared the limit. The workers' permits enforce the
     exact limits, because calls may also come from other queues, or from callers without the task.
     """
-    text = key_text(task.name, key, is_hidden=request._hides_arguments)
+    text = key_text(key, is_hidden=request._hides_arguments)
     headers: dict[str, Any] = {GROUP_HEADER: f"{task.name}:{text}"}
     pace = pace_of(backlog_of(task, limit), limit.numbers)
     if pace.limit:
@@ -156,9 +157,9 @@ def _limit_headers(
     return headers
 
 
-def group_name(kind: str, task_name: str, key: object, *, is_hidden: bool) -> str:
+def group_name(kind: str, key: object, *, is_hidden: bool) -> str:
     """Return the name of a group that all tasks with this key share, or "" if the key is None."""
-    return "" if key is None else f"{kind}:{key_text(task_name, key, is_hidden=is_hidden)}"
+    return "" if key is None else f"{kind}:{key_text(key, is_hidden=is_hidden)}"
 
 
 def check_broker_keeps_order(capabilities: Capabilities, task_names: Sequence[str]) -> None:

@@ -11,7 +11,7 @@ option. Such a call is always sent, and its worker waits for the key.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,14 +19,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from leveret.client import ClientError, ConnectionClosed, TimedOut
-from leveret.client.type_tags import fields_of
 from leveret.extensions.waiting_calls import KeyCall, TakeKey
 from leveret.task_protocol.locks import KEY_HEADER, KEY_IDLE_EXPIRY_MS
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.config import dialects
 from leveret.tasks.config.task_options import TaskOptions
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
-from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.protocol.call_keys import check_key_option, key_from
 from leveret.tasks.support import tenants
 from leveret.tasks.support.current import current_call
 from leveret.tasks.transport.unique_keys import (
@@ -36,15 +35,14 @@ from leveret.tasks.transport.unique_keys import (
     CallLocation,
     HeldKey,
     KeyHolder,
-    check_key_option,
     key_queue_name,
-    key_value,
     marker_batch,
     release_key,
     take_key,
 )
 
-from .argument_forms import forms_in
+from .argument_forms import forms_in, types_in
+from .demands import argument_of
 from .message_groups import GROUP_HEADER
 
 if TYPE_CHECKING:
@@ -274,22 +272,21 @@ def key_headers(
         if task is None or not task.unique:
             return {}
         check_key_option("unique", task.unique, task.run, task.name)
-        if untag(call)[1] is not None:  # it comes from an outbox or from a message
-            call = task._convert_arguments(*call)
-        value = key_value(task.unique, task.run, *call)
+        value = argument_of(task, task.unique, *call)
         if value is None and callable(task.unique):
             return {}
         if not (callable(task.unique) or dialects.current.sends_json_types):
-            forms = sorted(forms_in(name, value))
+            forms = sorted(forms_in(value))
     if tenant := tenants.from_headers(headers):  # its order 7 is not another tenant's
         value = [tenant, value]
-    if types := sorted(_types_in(value)) + forms:
-        value = [value, types]
+    key = key_from(name, value)
+    if types := sorted(types_in(value)) + forms:
+        key = [key, types]
     unique_for = options.get("unique_for") or (
         TaskOptions.unique_for if task is None else task.unique_for
     )
     return {
-        KEY_HEADER: key_queue_name(KEY_QUEUE_PREFIX, name, value),
+        KEY_HEADER: key_queue_name(KEY_QUEUE_PREFIX, name, key),
         KEY_TTL_HEADER: _ttl_to_ms(unique_for),
     }
 
@@ -360,23 +357,3 @@ def _ttl_to_ms(seconds: object) -> int:
             f"unique_for must be a number of seconds, at most {KEY_TTL_MAX_S:.0f}, not {seconds!r}"
         )
     return max(int(ttl_s * 1000), 1)
-
-
-def _types_in(value: Any, path: str = "") -> Iterator[str]:
-    """Yield what tells typed values with the same data apart: classes, and which fields are set.
-
-    Unlike a type tag, this depends neither on modules nor on the order of dictionaries and sets.
-    """
-    kind: type = type(value)
-    parts: Iterable[tuple[object, object]] = ()
-    if (fields := fields_of(kind)) is not None:
-        yield f"{path} {kind.__name__} {sorted(getattr(value, '__pydantic_fields_set__', ()))}"
-        parts = ((name, getattr(value, name, None)) for name in fields)
-    elif isinstance(value, dict):
-        parts = value.items()
-    elif isinstance(value, list | tuple):
-        parts = enumerate(value)
-    elif isinstance(value, set | frozenset):
-        parts = (("", item) for item in value)
-    for key, part in parts:
-        yield from _types_in(part, f"{path}.{key}")

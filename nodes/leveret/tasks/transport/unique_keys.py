@@ -14,11 +14,9 @@ marker (`broker/key_records.py`). Such a key gets a marker only if its call move
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from leveret.client import NotFound, PreconditionFailed, Properties, Queue
 from leveret.extensions.waiting_calls import (
@@ -30,14 +28,10 @@ from leveret.extensions.waiting_calls import (
     TakeKey,
 )
 from leveret.task_protocol import locks
-from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.task_protocol.keys import key_json
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.operations import OperationChannel
-from leveret.tasks.protocol.serialization import json_default
-from leveret.tasks.support.introspection import signature_of
 
-KEY_TEXT_LENGTH_MAX: Final = 200
-"""The length above which `key_text` returns a hash."""
 _TASK_NAME_LENGTH_MAX: Final = 150
 _DIGEST_LENGTH: Final = 32
 """How much of the task's name and of the key's hash goes into the name of the key's queue."""
@@ -258,76 +252,7 @@ def marker_batch(
     return OutgoingBatch([OutgoingMessage("", key, properties, b"")])
 
 
-# Computing the key
-
-
-def check_key_option(
-    option: str, key_option: object, function: Callable[..., Any], name: str
-) -> None:
-    """Raise ImproperlyConfigured if `key_option` can't be used to compute the task's key."""
-    if key_option is None or isinstance(key_option, bool) or callable(key_option):
-        return
-    parameter_names = list(signature_of(function).parameters)
-    fields = [key_option] if isinstance(key_option, str) else key_option
-    if not isinstance(fields, list | tuple) or not set(fields) <= set(parameter_names):
-        raise ImproperlyConfigured(
-            f"the task {name} cannot use {option}={key_option!r}. Use True, a function, or a list "
-            f"of the task's arguments ({', '.join(parameter_names)})"
-        )
-
-
-def key_value(
-    key_option: Any, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> object:
-    """Return the value from which a call's key is computed.
-
-    key_option: True for all arguments, the names of some arguments, or a function.
-    """
-    if not key_option:
-        return None
-    if callable(key_option):
-        return key_option(*args, **kwargs)
-    bound = signature_of(function).bind(*args, **kwargs)
-    bound.apply_defaults()
-    for name, parameter in bound.signature.parameters.items():
-        if parameter.kind is parameter.VAR_POSITIONAL:  # the caller hasn't passed a tuple
-            bound.arguments[name] = list(bound.arguments[name])
-    if key_option is True:
-        return dict(bound.arguments)
-    if isinstance(key_option, str):
-        return bound.arguments[key_option]
-    return [bound.arguments[field] for field in key_option]
-
-
-def key_queue_name(prefix: str, task: str, value: object) -> str:
+def key_queue_name(prefix: str, task: str, data: object) -> str:
     """Return the name of a key's queue. It includes the task's name, to help operators."""
-    text = _key_json(task, [task, value])
-    digest = sha256(text.encode()).hexdigest()[:_DIGEST_LENGTH]
+    digest = sha256(key_json([task, data]).encode()).hexdigest()[:_DIGEST_LENGTH]
     return f"{prefix}{task[:_TASK_NAME_LENGTH_MAX]}.{digest}"
-
-
-def key_text(task: str, value: object, *, is_hidden: bool = False) -> str:
-    """Return a key as short text. The number 7 and the string "7" give the same text."""
-    text = _key_json(task, value).strip('"')
-    is_readable = len(text) <= KEY_TEXT_LENGTH_MAX and not is_hidden
-    return text if is_readable else sha256(text.encode()).hexdigest()
-
-
-def _key_json(task: str, value: object) -> str:
-    try:
-        return json.dumps(value, sort_keys=True, default=_stable_json_default)
-    except (TypeError, ValueError) as error:
-        raise ImproperlyConfigured(
-            f"cannot build a key from the arguments of the task {task} ({error}). With `unique`, "
-            "`limit_by`, `fair_by` or `ordered_by`, use only arguments that have plain values, "
-            "such as strings and numbers"
-        ) from None
-
-
-def _stable_json_default(value: object) -> object:
-    """Encode a non-JSON value for a key, in the same way in every process."""
-    if isinstance(value, set | frozenset):
-        return sorted(
-            json.dumps(one, sort_keys=True, default=_stable_json_default) for one in value
-        )
-    return json_default(value)

@@ -29,6 +29,7 @@ from uuid import UUID
 from leveret.task_protocol.histories.records import Signal
 from leveret.task_protocol.histories.signal_keys import SignalKey, key_text
 from leveret.task_protocol.ids import UUID_PATTERN
+from leveret.task_protocol.keys import run_id_text
 from leveret.tasks.execution.runnable import RunnableTask
 from leveret.tasks.execution.validation import convert_arguments, convert_result
 from leveret.tasks.protocol.tagged import unconverted
@@ -380,7 +381,8 @@ class Flow(StepCaller):
             backoff_max_s=100 * backoff_s if backoff_max is None else to_seconds(backoff_max),
             retry_on=retry_on,
             never_retry_on=never_retry_on,
-            run_id="" if id is None else str(id),
+            run_id="" if id is None else run_id_text(id),
+            stored_run_id="" if id is None else str(id),
             name=name,
         )
         return StepCaller(self._workflow, self._replay, options)

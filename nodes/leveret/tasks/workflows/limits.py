@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any
 from leveret.task_protocol.histories import places
 from leveret.task_protocol.histories.places import RunLimit
 from leveret.task_protocol.histories.records import Start
+from leveret.task_protocol.keys import key_text
 from leveret.task_protocol.work_reports import AT_MOST
 from leveret.tasks.config.limits import Limit, limits_of
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.transport.unique_keys import check_key_option, key_text
+from leveret.tasks.protocol.call_keys import check_key_option
 
 if TYPE_CHECKING:
     from .workflow import Workflow
@@ -77,7 +78,7 @@ def limits_of_run(
         key = key_of(limit.key_option)
         if key is None and callable(limit.key_option):
             continue
-        text = key_text(workflow.name, key, is_hidden=is_hidden) if limit.key_option else None
+        text = key_text(key, is_hidden=is_hidden) if limit.key_option else None
         is_rate = limit.option != AT_MOST
         number = parse_rate(limit.numbers.rate) if is_rate else limit.numbers.at_most
         found.append(RunLimit(limit.name, is_rate, text, number))

@@ -48,6 +48,8 @@ class StepOptions:
     retry_on: ErrorClasses = Exception
     never_retry_on: ErrorClasses = ()
     run_id: str = ""
+    stored_run_id: str = ""
+    """The same ID as 2.0.0 has recorded it, which differs for an enum, for example."""
     name: str = ""
 
     def __post_init__(self) -> None:

@@ -15,6 +15,7 @@ from leveret.task_protocol.histories import names
 from leveret.task_protocol.histories.records import Signal
 from leveret.task_protocol.histories.signal_keys import SignalKey, keyed_id
 from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.keys import run_id_text
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.sending.outbox.starts import PendingStart
@@ -82,7 +83,7 @@ async def _forward_message(
         translated = source.translate(message)
         if translated is not None:
             id_, payload, key = (*translated, None) if len(translated) == 2 else translated
-            run = names.checked_history_queue_name(source.workflow, str(id_))
+            run = names.checked_history_queue_name(source.workflow, run_id_text(id_))
             signal = Signal(_signal_id(source, message, key), name=source.name)
             messages.set_record_value(signal, payload, app.conf.task_serializer)
     except Exception as error:  # noqa: BLE001 - raised by the user's function

@@ -40,6 +40,7 @@ from leveret.task_protocol.histories.records import (
 )
 from leveret.task_protocol.histories.signal_keys import SignalKey, keyed_id
 from leveret.task_protocol.ids import id_text, is_generated_id, new_id, new_untagged_id
+from leveret.task_protocol.keys import run_id_text
 from leveret.task_protocol.labels import GivenLabels, Labels, check_labels, encode_labels
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.config.limits import Limit, limits_of
@@ -56,6 +57,7 @@ from leveret.tasks.execution.validation import (
 )
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.protocol.call_keys import check_key_option, key_from, key_value
 from leveret.tasks.protocol.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.protocol.operations import Operation, OperationChannel
 from leveret.tasks.protocol.routing import Queue
@@ -69,7 +71,6 @@ from leveret.tasks.sending.outbox.on_commit import send_on_commit
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
 from leveret.tasks.support.introspection import signature_of
-from leveret.tasks.transport.unique_keys import check_key_option, key_value
 
 from . import messages
 from .address import RunAddress
@@ -272,7 +273,7 @@ class Workflow[**P, T](WorkflowDefinition):
 
     def run(self, id: RunId) -> Run[T]:  # noqa: A002 - as above
         """Return the run with this ID, which may have been started anywhere."""
-        return Run(self, str(id), destination_for(self.app).tenant())
+        return Run(self, run_id_text(id), destination_for(self.app).tenant())
 
     def _new_run(self) -> Run[T]:
         return Run(self, new_untagged_id(), destination_for(self.app).tenant(), is_generated=True)
@@ -354,7 +355,7 @@ class Workflow[**P, T](WorkflowDefinition):
             check_arrival(self.function, sent_call, arrived_call)
         run = names.checked_history_queue_name(self.name, run_id)
         if self.fair_by or self.ordered_by or self._limits:
-            self._add_keys(start, arguments, (args[1:], kwargs))
+            self._add_keys(start, args[1:], kwargs)
         if parent is not None:
             start.fair_group = start.fair_group or parent.inherited_group
             if reply_to:
@@ -364,18 +365,18 @@ class Workflow[**P, T](WorkflowDefinition):
             headers.setdefault(GROUP_HEADER, start.fair_group)
         return messages.history_and_wakeup_message(start, run, **headers)
 
-    def _add_keys(self, start: Start, given: tuple[Any, Any], typed: tuple[Any, Any]) -> None:
-        """Give a start its groups and limits. A key function gets the typed arguments."""
+    def _add_keys(self, start: Start, args: Any, kwargs: Any) -> None:
+        """Give a start its groups and limits, from the arguments as the run will get them."""
 
         def key_of(option: object) -> object:
-            call = typed if callable(option) else given
-            return key_value(option, partial(self.function, None), *call)
+            value = key_value(option, partial(self.function, None), args, kwargs)
+            return key_from(self.name, value)
 
         is_hidden = self.app.conf.task_hide_arguments
         key = key_of(self.fair_by or self.ordered_by or self._limits[0].key_option)
-        start.fair_group = group_name("fair", self.name, key, is_hidden=is_hidden)
+        start.fair_group = group_name("fair", key, is_hidden=is_hidden)
         if self.ordered_by:
-            start.ordered_group = group_name("ordered", self.name, key, is_hidden=is_hidden)
+            start.ordered_group = group_name("ordered", key, is_hidden=is_hidden)
         start.limits = places.encode_limits(limits_of_run(self, key_of))
 
     def message_for(self, call: Signature, *, is_in_chain: bool) -> OutgoingMessage:

@@ -42,7 +42,7 @@ from leveret.node.definitions.merge import submit_all
 from leveret.task_protocol.histories import names, places, run_states
 from leveret.task_protocol.histories.places import RunLimit
 from leveret.task_protocol.histories.records import Timer
-from leveret.task_protocol.limits import key_forms
+from leveret.task_protocol.keys import key_forms
 from leveret.transport import Format
 
 from .waiting_lines import LimitedRun, WaitingLines

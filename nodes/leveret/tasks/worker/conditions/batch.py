@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 from msgspec.structs import replace
 
+from leveret.task_protocol.keys import key_json
 from leveret.task_protocol.limits import pace_of
 from leveret.tasks import states
 from leveret.tasks.app.task import Task
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.sending.demands import Demand, demands_of
 from leveret.tasks.sending.message_groups import backlog_of
-from leveret.tasks.transport.unique_keys import key_text
 from leveret.tasks.worker.attempts.attempt import Attempt, revoked_result
 from leveret.tasks.worker.attempts.claim import Resource, StartClaim
 from leveret.tasks.worker.attempts.decisions import DeliveryFacts, RequeueMessage
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 REFILL_S: Final = 1.0
 """How long a batch may fill again, after a stall has left its calls to other workers."""
 
-_Keys = tuple[tuple[str, str, type, str], ...]
+_Keys = tuple[tuple[str, str, str], ...]
 
 
 class Batcher:
@@ -113,10 +113,7 @@ class Batcher:
 
 
 def _keys_of(demands: list[Demand]) -> _Keys:
-    return tuple(
-        (limit.name, limit.option, type(key), key_text(limit.name, key))
-        for limit, key, _ in demands
-    )
+    return tuple((limit.name, limit.option, key_json(key)) for limit, key, _ in demands)
 
 
 @dataclass(eq=False)

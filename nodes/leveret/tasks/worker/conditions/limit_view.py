@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -22,13 +21,13 @@ from leveret.extensions.task_limits import (
     LimitStatus,
     Numbers,
 )
-from leveret.task_protocol.limits import key_forms, presence_key
+from leveret.task_protocol.keys import key_forms, key_text
+from leveret.task_protocol.limits import presence_key
 from leveret.task_protocol.names import LEASE_EXCHANGE
 from leveret.task_protocol.work_reports import AT_MOST
 from leveret.tasks.config.limits import ClusterLimit, limits_of
 from leveret.tasks.sending.message_groups import backlog_of
 from leveret.tasks.transport.async_transport import AsyncTransport, retry_backoff
-from leveret.tasks.transport.unique_keys import key_text
 from leveret.tasks.worker.attempts.batched_lookup import cancel_on_interruption, lookup_channel
 from leveret.tasks.worker.ownership.long_work import hold_worker_queue
 
@@ -171,9 +170,8 @@ class LimitView:
             if pauses := self._pauses.get(limit.name):
                 keys: list[str | None] = [None]
                 if limit.key_option:
-                    text = key_text(limit.name, key)
                     # A task that hides its arguments pauses a key by its hash.
-                    keys += [text, sha256(text.encode()).hexdigest()]
+                    keys += [key_text(key), key_text(key, is_hidden=True)]
                 until_ms = max(until_ms, *(pauses.get(one, 0) for one in keys))
         return until_ms if until_ms and until_ms > self.now_ms() else 0
 

@@ -48,6 +48,7 @@ from leveret.client import (
 from leveret.client.capabilities import Capabilities
 from leveret.extensions.task_limits import Numbers, Rate, read_rate
 from leveret.task_protocol import clock
+from leveret.task_protocol.keys import key_text
 from leveret.task_protocol.limits import LIMIT_QUEUE_PREFIX
 from leveret.task_protocol.work_reports import AT_MOST, CLUSTER_RATE_LIMIT, WorkReport
 from leveret.tasks import states
@@ -69,7 +70,6 @@ from leveret.tasks.transport.unique_keys import (
     acquire_key,
     declare_key_queue,
     key_queue_name,
-    key_text,
     release_key,
 )
 from leveret.tasks.worker.attempts.attempt import Attempt, revoked_result
@@ -794,8 +794,7 @@ def _needs_of(task_name: str, demands: list[Demand], queue: str, view: LimitView
         identity = [key, "cost" if budget else first_permits, period_s]
         if limit.is_shared:
             text += f' (shared limit "{limit.name}")'
-            # One task may get a customer's ID as a number, and another one as a string.
-            identity = [key_text(task_name, key), *identity[1:], bool(limit.key_option)]
+            identity = [key_text(key), *identity[1:], bool(limit.key_option)]
         name = key_queue_name(LIMIT_QUEUE_PREFIX, limit.name, identity)
         pool = PermitPool(
             name, task_name, permits, period_s, limit.key_option, first_permits, budget
