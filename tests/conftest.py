@@ -16,6 +16,7 @@ from trio._core import _run as trio_run
 from trio.testing import MockClock
 
 from leveret.tasks.transport import memory_broker
+from leveret.testing.worker_under_test import WorkerUnderTest
 from tests.support import changes, measuring, sampling, scheduling
 from tests.support.nodes import LeveretProcess
 
@@ -55,6 +56,8 @@ def pytest_configure(config: pytest.Config) -> None:
     for plugin in (changes, measuring, sampling, scheduling):
         config.pluginmanager.register(plugin)
     LeveretProcess.may_fork = True
+    # Our tests stand in for production, and leave calls waiting in queues without a worker.
+    WorkerUnderTest.finds_queues = False
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -70,7 +70,7 @@ async def run_shop(driver: webdriver.Chrome) -> None:
         app = tasks()
         options = {"heartbeats": True, "events": True, "concurrency": 2}
         async with (
-            worker(app, here.url, hostname="celery@shop", **options),
+            worker(app, here.url, hostname="celery@shop", queues=["celery"], **options),
             worker(app, here.url, hostname="celery@office", queues=["invoices"], **options),
         ):
             await app.tasks["shop.send_newsletter"].send("spring")

@@ -163,9 +163,7 @@ async def test_skipping_reaches_each_night_on_a_virtual_clock(app, leveret_worke
     runs = schedule_nightly(app)
 
     async with leveret_worker(app, beat=True, skip_time=True):
-        for _ in range(10):  # without a jump, these waits would cover half an hour
-            if runs.qsize() < 3:
-                await trio.sleep(180)
+        await trio.sleep(3 * 86_400 + 60)
 
     assert [(3, 0)] * 3 == [(at.hour, at.minute) for at in list(runs.queue)[:3]]
 
@@ -186,3 +184,12 @@ def test_workers_that_end_out_of_order_restore_the_clock(app, leveret_worker):
     assert before == replaceable()
     leveret_worker.close()
     assert url == app.conf.broker_url
+
+
+async def test_advancing_reaches_each_night(app, leveret_worker, autojump_clock):
+    runs = schedule_nightly(app)
+
+    async with leveret_worker(app, beat=True) as worker:
+        await worker.advance_time_async(3 * 86_400)
+
+    assert [(at.hour, at.minute) for at in runs.queue] == [(3, 0)] * 3

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import replace
 from random import Random
 
 import trio
 
+from leveret.broker.clients.services import BrokerServices
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.endpoints import Endpoints
 from leveret.server.boot import serve_until
 from leveret.server.environment import ManagementServer
 from leveret.transport import Address, SocketFactory
 
+from .backlog import WatchedNode, running_nodes
 from .disk import MemoryDisk
 from .environment import WallClock, make_environment
 from .network import Host
@@ -113,13 +116,19 @@ class NodeUnderTest:
             self.stream_addresses = endpoints.stream
             run.ready.set()
 
+        def watch_broker(services: BrokerServices) -> None:
+            self._environment.watch_broker(services)
+            node = WatchedNode(services)
+            running_nodes.append(node)
+            cleanup.callback(running_nodes.remove, node)
+
         try:
-            with run.cancel_scope:
+            with run.cancel_scope, ExitStack() as cleanup:
                 await serve_until(
                     run.stop_requested,
                     self._config,
                     on_ready=on_ready,
-                    environment=self._environment,
+                    environment=replace(self._environment, watch_broker=watch_broker),
                 )
         finally:
             run.finished.set()

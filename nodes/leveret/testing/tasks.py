@@ -30,7 +30,6 @@ from leveret.tasks.support import current, shared_loop
 from leveret.tasks.support.shared_loop import use_running_loop
 from leveret.tasks.transport.background import background_nursery
 from leveret.tasks.transport.endpoint import Endpoint
-from leveret.tasks.worker import Worker
 from leveret.tasks.worker.pools import thread_pool
 from leveret.tasks.worker.start_up import start_up_for_test
 
@@ -38,7 +37,8 @@ from .brokers import broker
 from .patches import replaced
 from .skipping_clock import SkippingClock
 from .trio_thread import TrioThread
-from .workflows import Kill, killing, skip_to_timers
+from .worker_under_test import WorkerUnderTest
+from .workflows import Kill, killing
 
 HELD_S: Final = 0.2
 """How many real seconds a virtual clock waits for a busy thread before it jumps ahead.
@@ -76,8 +76,9 @@ def worker(
 
     - `url`: the broker's URL, from `leveret.testing.broker`.
     - `kill`: simulate a worker crash at every step of a workflow, so that the workflow is replayed.
-    - `skip_time`: when all workflows are waiting, the virtual clock jumps to the next workflow
-      timer or, with `beat=True`, periodic task.
+    - `skip_time`: when all workflows are waiting, the virtual clock jumps to the next timer or,
+      with `beat=True`, periodic task.
+    - `queues`: consume only these, instead of all queues to which the app sends its tasks.
 
     On asyncio, the worker runs in a thread, with the real clock. In a test without an event loop,
     it does so too, and you enter it with a plain `with`.
@@ -108,9 +109,9 @@ class WorkerFactory:
     ) -> _WorkerBlock:
         """Like `worker`. With `share_loop`, asyncio tasks and hooks run on the test's loop."""
         # A jump would look like missed heartbeats.
-        url = f"{self._url}?heartbeat=0" if skip_time and self._clock else self._url
+        url = f"{self._url}?heartbeat=0" if self._clock else self._url
 
-        def manager(*, has_own_loop: bool) -> AbstractAsyncContextManager[Worker]:
+        def manager(*, has_own_loop: bool) -> AbstractAsyncContextManager[WorkerUnderTest]:
             running = _run_worker(
                 app, url, kill, options, skip_time=skip_time, has_own_loop=has_own_loop
             )
@@ -120,8 +121,8 @@ class WorkerFactory:
 
     @asynccontextmanager
     async def _redirected(
-        self, app: App, manager: AbstractAsyncContextManager[Worker]
-    ) -> AsyncGenerator[Worker]:
+        self, app: App, manager: AbstractAsyncContextManager[WorkerUnderTest]
+    ) -> AsyncGenerator[WorkerUnderTest]:
         if app not in self._apps:
             self._apps.append(app)
             Endpoint.close(app)  # it may be connected to its own broker
@@ -159,7 +160,7 @@ class _WorkerBlock:
     def __init__(
         self,
         app: App,
-        manager: Callable[..., AbstractAsyncContextManager[Worker]],
+        manager: Callable[..., AbstractAsyncContextManager[WorkerUnderTest]],
         thread_clock: SkippingClock | None = None,
         *,
         share_loop: bool = False,
@@ -170,7 +171,7 @@ class _WorkerBlock:
         self._stop_eager_hooks = app._lifespan.stop_thread  # noqa: SLF001 - no user needs it
         """Closes what the hooks have opened for eager calls, which belongs to another loop."""
 
-    def __enter__(self) -> Worker:
+    def __enter__(self) -> WorkerUnderTest:
         if self._shares_loop:
             raise TypeError("share_loop needs an async test: enter the worker with `async with`")
         self._stop_eager_hooks()
@@ -179,7 +180,7 @@ class _WorkerBlock:
     def __exit__(self, *_: object) -> None:
         self._thread.__exit__()
 
-    async def __aenter__(self) -> Worker:
+    async def __aenter__(self) -> WorkerUnderTest:
         self._stop_eager_hooks()
         if not trio.lowlevel.in_trio_task():
             self._manager = self._on_running_loop() if self._shares_loop else self._thread
@@ -191,7 +192,7 @@ class _WorkerBlock:
         return await self._manager.__aexit__(*error)  # type: ignore[arg-type]
 
     @asynccontextmanager
-    async def _on_running_loop(self) -> AsyncGenerator[Worker]:
+    async def _on_running_loop(self) -> AsyncGenerator[WorkerUnderTest]:
         with use_running_loop():
             async with self._thread as test_worker:
                 yield test_worker
@@ -209,7 +210,7 @@ def _as_current(app: App) -> Iterator[None]:
             current._apps[:] = before  # noqa: SLF001 - likewise
 
 
-async def _start_up(app: App, options: dict[str, object]) -> Worker:
+async def _start_up(app: App, options: dict[str, object]) -> WorkerUnderTest:
     """Start up as in production. Tasks that tests have defined are hidden, so none is adopted."""
     definitions = base._task_definitions  # noqa: SLF001 - no user needs it
     hidden = {
@@ -219,14 +220,15 @@ async def _start_up(app: App, options: dict[str, object]) -> Worker:
     }
     events = app.on_after_finalize, signals.celeryd_init, signals.celeryd_after_setup
     modules = app.conf.include or app.conf.imports or app._discoveries or has_django()  # noqa: SLF001
+    start_up = partial(start_up_for_test, app, options, WorkerUnderTest)
     try:
         if not modules and not any(event.receivers for event in events):
-            return start_up_for_test(app, options)  # without a thread, a simulation is repeatable
+            return start_up()  # without a thread, a simulation is repeatable
         async with AsyncExitStack() as stack:
             # The project's code may block, and call tasks. Only this loop may reach the broker.
             with suppress(ClientError):  # the worker reports that
                 await stack.enter_async_context(app.open())
-            return await _run_in_thread_holding_clock(start_up_for_test, app, options, held_s=10)
+            return await _run_in_thread_holding_clock(start_up, held_s=10)
     finally:
         definitions.update(hidden)
 
@@ -240,7 +242,7 @@ async def _run_worker(
     *,
     skip_time: bool,
     has_own_loop: bool,
-) -> AsyncGenerator[Worker]:
+) -> AsyncGenerator[WorkerUnderTest]:
     # Use the clock object directly, so that task threads can read it too.
     loop_clock = trio.lowlevel.current_clock()
     started_at = clock.now()
@@ -269,7 +271,7 @@ async def _run_worker(
         async with background_nursery() as nursery:
             skipping = trio.CancelScope()
             if skip_time:
-                await nursery.start(skip_to_timers, test_worker, skipping)
+                await nursery.start(test_worker._time.skip, skipping)  # noqa: SLF001 - an option
             await nursery.start(test_worker.run)
             yield test_worker
             skipping.cancel()

@@ -58,6 +58,7 @@ from leveret.tasks.worker.pools.autoscale import parse_bounds
 from leveret.tasks.worker.pools.child_process import limit_exit, print_stacks_on_crash
 from leveret.tasks.worker.pools.log_file import LogFile
 from leveret.tasks.worker.start_up import start_up
+from leveret.tasks.worker.task_queues import tasks_by_queue
 
 log = logging.getLogger("leveret.tasks")
 
@@ -328,10 +329,26 @@ def _worker_banner(instance: Worker, *, pool: str, beat: bool) -> str:
         ("concurrency", f"{instance.concurrency} ({pool}){_describe_async_limit(instance)}"),
         ("periodic", "sent by this worker, too (-B)" if beat else "not sent here (-B)"),
         ("queues", ", ".join(queue.name for queue in instance.queues)),
+        *_unread_queue_rows(instance),
         ("tasks", "\n               ".join(names) or "none: import their modules (include=…)"),
     ]
     lines = "".join(f"\n  {name:<12} {value}" for name, value in rows)
     return f"Leveret {version()}, worker {instance.hostname}, process {instance.pid}{lines}\n"
+
+
+def _unread_queue_rows(instance: Worker) -> list[tuple[str, str]]:
+    """Return a row that names the worker's tasks whose queues it doesn't read, if there are any."""
+    read = {name for queue in instance.queues for name in (queue.name, queue.alias)}
+    unread: dict[str, list[str]] = {}
+    for queue, tasks in tasks_by_queue(instance.app).items():
+        name = queue if isinstance(queue, str) else queue.name
+        if name not in read:
+            unread.setdefault(name, []).extend(tasks)
+    lines = [
+        f"{name}, the queue of {', '.join(tasks)}. Some worker needs -Q {name}"
+        for name, tasks in unread.items()
+    ]
+    return [("not read", "\n               ".join(lines))] if lines else []
 
 
 def _describe_async_limit(instance: Worker) -> str:

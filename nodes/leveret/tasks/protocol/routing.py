@@ -571,6 +571,20 @@ class Routes:
                 break
         return {}
 
+    def fixed_queue(self, name: str) -> str | Queue | None:
+        """Return the queue to which the routes send a task, or None if only a call would show it.
+
+        This calls none of the user's routers, because they need a call's arguments.
+        """
+        for router in self._routers:
+            if not isinstance(router, RouterByName):
+                return None
+            if isinstance(found := router(name), str):
+                return found
+            if isinstance(found, Mapping) and found:
+                return found.get("queue") or (None if "exchange" in found else self.default)
+        return self.default
+
     def route(self, options: Mapping[str, Any]) -> Route:
         """Return the exchange and routing key for a call with these options."""
         requested_queue = options.get("queue") or None
@@ -620,14 +634,14 @@ def _make_router(setting: Any) -> Router:
             ) from None
         return _make_router(found)
     if isinstance(setting, Mapping):
-        return router_by_task_name(setting.items())
+        return RouterByName(setting.items())
     if hasattr(setting, "route_for_task"):
         return _router_from_class(setting() if isinstance(setting, type) else setting)
     if callable(setting):
         return setting  # type: ignore[no-any-return]  # its signature is Celery's
     pairs = [setting] if _is_route_pair(setting) else setting
     if isinstance(pairs, list | tuple) and all(map(_is_route_pair, pairs)):
-        return router_by_task_name(pairs)
+        return RouterByName(pairs)
     raise ImproperlyConfigured(
         "task_routes: a route must be a dictionary, a function or a (task name, options) "
         f"pair, not {setting!r}"
@@ -650,21 +664,22 @@ def _router_from_class(router: Any) -> Router:
     return lambda name, args, kwargs, *_, **__: method(name, args, kwargs)
 
 
-def router_by_task_name(routes: Iterable[tuple[Any, Any]]) -> Router:
-    """Return a router that finds a task's route by exact name, or else by pattern."""
-    exact: dict[str, Any] = {}
-    patterns: list[tuple[re.Pattern[str], Any]] = []
-    for pattern, target in routes:
-        if isinstance(pattern, re.Pattern):
-            patterns.append((pattern, target))
-        else:
-            exact[pattern] = target
-            if any(sign in pattern for sign in "*?["):
-                patterns.append((re.compile(fnmatch.translate(pattern)), target))
+class RouterByName:
+    """A router that finds a task's route by exact name, or else by pattern."""
 
-    def route(name: str, *_: object, **__: object) -> Any:
-        if name in exact:
-            return exact[name]
-        return next((target for pattern, target in patterns if pattern.match(name)), None)
+    def __init__(self, routes: Iterable[tuple[Any, Any]]) -> None:
+        self._exact: dict[str, Any] = {}
+        self._patterns: list[tuple[re.Pattern[str], Any]] = []
+        for pattern, target in routes:
+            if isinstance(pattern, re.Pattern):
+                self._patterns.append((pattern, target))
+            else:
+                self._exact[pattern] = target
+                if any(sign in pattern for sign in "*?["):
+                    self._patterns.append((re.compile(fnmatch.translate(pattern)), target))
 
-    return route
+    def __call__(self, name: str, *_: object, **__: object) -> Any:
+        """Return the route of a task, or None."""
+        if name in self._exact:
+            return self._exact[name]
+        return next((target for pattern, target in self._patterns if pattern.match(name)), None)

@@ -24,15 +24,15 @@ if TYPE_CHECKING:
 log = logging.getLogger("leveret.tasks")
 
 
-def start_up(
+def start_up[W: Worker](
     app: App,
     hostname: str,
-    create: Callable[[], Worker],
+    create: Callable[[], W],
     *,
     options: Callable[[], Mapping[str, object]],
     handle_errors: Callable[[], AbstractContextManager[object]],
     logging_setup: AbstractContextManager[object],
-) -> Worker:
+) -> W:
     """Import the project, let its handlers prepare it, and return the worker from `create`.
 
     options: returns the options for `celeryd_init`. The imports may change the dialect.
@@ -58,7 +58,7 @@ def start_up(
     return worker
 
 
-def start_up_for_test(app: App, options: Mapping[str, Any]) -> Worker:
+def start_up_for_test[W: Worker](app: App, options: Mapping[str, Any], kind: type[W]) -> W:
     """Like `start_up`, but keep the test's broker, and only log the project's errors."""
     names = ("broker_url", "broker_write_url", *LOGIN_SETTINGS.values())
     broker = {name: app.conf[name] for name in names}
@@ -77,7 +77,7 @@ def start_up_for_test(app: App, options: Mapping[str, Any]) -> Worker:
     return start_up(
         app,
         hostname,
-        lambda: Worker(app, **options),
+        lambda: kind(app, **options),
         options=lambda: defaultdict(lambda: None, options),  # as on the command line
         handle_errors=handle_errors,
         logging_setup=nullcontext(),

@@ -8,7 +8,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from leveret.tasks.protocol.routing import router_by_task_name
+from leveret.tasks.protocol.routing import RouterByName
 
 __all__ = ["MapRoute"]
 
@@ -23,7 +23,7 @@ class MapRoute:
 
     def __init__(self, map: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> None:  # noqa: A002 - Celery's name
         routes = list(map.items() if isinstance(map, Mapping) else map)
-        self._route = router_by_task_name(routes)
+        self._route = RouterByName(routes)
         self.map: dict[str, Any] = {}
         """Routes by exact task name."""
         self.patterns: OrderedDict[re.Pattern[str], Any] = OrderedDict()

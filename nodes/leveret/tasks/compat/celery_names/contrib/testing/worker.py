@@ -34,7 +34,7 @@ class TestWorkController(WorkController):
     __test__ = False
 
     def _create_worker(self, options: dict[str, Any]) -> Worker:
-        return start_up_for_test(self.app, options)
+        return start_up_for_test(self.app, options, Worker)
 
 
 def setup_app_for_worker(app: App, loglevel: int | str | None, logfile: str | None) -> None:
