@@ -27,9 +27,7 @@ def test_arguments_that_a_user_leaves_out_need_no_upgraded_node(tmp_path: Path) 
             connection.channel().queue_declare("orders", durable=True)
         searched = ctl("search_messages", "orders", "--text", "ada")
         listed = ctl("list_failed_calls", "--queue", "orders")
-        filtered = ctl("list_failed_calls", "--queue", "orders", "--id", "7")
     finally:
         node.kill()
 
     assert [0, 0] == [searched.returncode, listed.returncode], searched.stderr + listed.stderr
-    assert "`id`" in filtered.stderr

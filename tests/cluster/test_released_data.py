@@ -42,8 +42,8 @@ CASES = [
     for variant, first_format in {"crashed": 1, "lacking": 1, "backup": 3, "held": 4}.items()
     if format_ >= first_format
 ]
-IN_EVERY_RUN = {(1, "crashed"), (4, "lacking"), (7, "backup"), (9, "held")}
-"""The others are left to `make soak`. `test_upgrade.py` runs the previous release itself."""
+IN_EVERY_RUN = {(1, "crashed"), (4, "lacking"), (7, "backup"), (9, "held"), (12, "crashed")}
+"""The others are left to `make soak`."""
 
 MESSAGES = {
     "classic": ("classic", [0, 1, 2]),
@@ -198,7 +198,9 @@ def check_queues(node: LeveretProcess, channel: BlockingChannel, format_: int) -
         channel.basic_publish("", "parts", b"3", pika.BasicProperties(type="pair"))
         assert [[0, 1], [2, 3]] == list(map(json.loads, take(channel, "joined", 2)))
     if format_ >= 6:
-        assert [b"groups %d" % number for number in (0, 0, 1, 2)] == take(channel, "groups", 4)
+        # Bob's only message may come at any place among Ada's three.
+        numbers = bytes(body[-1] for body in take(channel, "groups", 4))
+        assert numbers in {b"0012", b"0102", b"0120"}
         channel.basic_publish("", "near", b"shovelled")
         assert [b"near 0", b"shovelled"] == take(channel, "far", 2)
 

@@ -19,9 +19,9 @@ from tests.support.forking import NODE, ForkableEnvironment
 from tests.support.programs import Program
 
 ROOT = Path(__file__).parents[2]
-PREVIOUS = "3334eb6f4"
+PREVIOUS = "da7b639ce"
 """The previous release, from which clusters upgrade node by node. Tests run no older one."""
-PREVIOUS_FORMAT = 11
+PREVIOUS_FORMAT = 12
 WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"
 
 

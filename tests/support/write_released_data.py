@@ -56,15 +56,25 @@ SNAPSHOT_ENTRIES = (100, 20_000, 300)
 """For each member."""
 HOUR_MS = 3_600_000
 DISGUISE = """
+#define _GNU_SOURCE
+#include <semaphore.h>
 #include <string.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
+#define LATE_S (2 * 365 * 86400)
+
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int result = syscall(SYS_clock_gettime, clock, now);
-    if (clock == CLOCK_REALTIME) now->tv_sec -= 2 * 365 * 86400;
+    if (clock == CLOCK_REALTIME) now->tv_sec -= LATE_S;
     return result;
+}
+
+/* Some builds of Python wait for locks until a time of day. */
+int sem_timedwait(sem_t *semaphore, const struct timespec *until) {
+    struct timespec real = {until->tv_sec + LATE_S, until->tv_nsec};
+    return sem_clockwait(semaphore, CLOCK_REALTIME, &real);
 }
 
 int gethostname(char *name, size_t size) {

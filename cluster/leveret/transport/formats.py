@@ -14,9 +14,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-NEWEST_FORMAT: Final = 12
+NEWEST_FORMAT: Final = 13
 """The newest format version that this release supports."""
-OLDEST_FORMAT: Final = 11
+OLDEST_FORMAT: Final = 12
 """The oldest format version that running nodes use. Data of older ones is only read."""
 
 

@@ -1,4 +1,4 @@
-"""A scheduler of the previous release obeys a pause, or makes a new one an error."""
+"""A scheduler of the previous release obeys a pause."""
 
 import sys
 from decimal import Decimal
@@ -7,7 +7,6 @@ import pytest
 import trio
 
 from leveret.tasks import App
-from leveret.tasks.exceptions import OperationalError
 from leveret.testing import broker
 from leveret.testing.tasks import worker
 from tests.support import released
@@ -62,8 +61,6 @@ async def test_the_previous_scheduler_keeps_pauses_and_their_entries(tmp_path, m
                 await settle()
                 noted.clear()
                 await settle()
-                with pytest.raises(OperationalError, match="pgrade the app's schedulers"):
-                    await trio.to_thread.run_sync(app.timetable.pause, "other")
         assert {"other"} == set(noted)
         async with worker(app := shop(), node.url, beat=True):
             await trio.to_thread.run_sync(app.timetable.resume, "added")

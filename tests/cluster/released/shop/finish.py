@@ -67,5 +67,20 @@ if FORMAT >= 7:
     shop.cancelled.run("cancelled").result(timeout=60)
     expect(["charge", "charge", "refund"], notes("cancelled"))
 
+if FORMAT >= 12:
+    # Calls and runs keep the types that they began with.
+    typed = repr([{"count": 2}, "paid", shop.Size.SMALL, (1, 2), {3: 4}])
+    expect(typed, repr(calls["typed call"].get(timeout=60)))
+    expect("ada hay", calls["unique"].get(timeout=60))
+    expect(["ada hay"], notes("parcels"))
+
+    expect(["placed"], notes("limited"))
+    for run in map(shop.limited.run, ["placed", "in line"]):
+        run.signal("paid", 1, key="first")
+        run.signal("paid", 2, key="second")
+        expect([1, 2], run.result(timeout=60)[1])
+        expect(["ada"], [entry.value for entry in run.output(timeout=60)])
+    expect(typed, shop.limited.run("placed").result(timeout=60)[0])
+
 sums = notes("sums")
 expect(sorted(set(sums) - {"0+0"}), sorted(sums))  # Nothing ran twice, and nothing revoked ran.

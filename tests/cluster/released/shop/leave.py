@@ -39,6 +39,11 @@ until(lambda: notes("interrupted") and {"4+4", "6+6"} <= set(notes("sums")))
 if FORMAT >= 10:  # Earlier, a revocation lasted for a day.
     calls["revoked"] = add.apply_async((0, 0), **LATER)
     calls["revoked"].revoke()
+if FORMAT >= 12:
+    calls["typed call"] = shop.echo.apply_async([shop.typed()], **LATER)
+    calls["unique"] = shop.ship.apply_async(["ada", "hay"], labels={"order": 7}, **LATER)
+    calls["spilled"] = shop.spill.delay()
+    until(calls["spilled"].ready)
 Path("calls.json").write_text(json.dumps({name: call.id for name, call in calls.items()}))
 
 
@@ -63,6 +68,10 @@ if 4 <= FORMAT <= 6:  # These releases lose a cancel that meets an error.
     run.query("is_waiting", timeout=120)
     shop.note("cancel", "is sent")
     until(lambda: is_waiting(run))
+if FORMAT >= 12:  # One run has the limit's place, and the other waits for it.
+    shop.limited.start("placed", "ada").signal("paid", 1, key="first")
+    until(lambda: notes("limited"))
+    shop.limited.with_labels(order=8).start("in line", "ada")
 if FORMAT >= 7:
     run = shop.cancelled.start("cancelled")
     until(lambda: notes("cancelled"))

@@ -1,7 +1,10 @@
 """An app that runs on every release. An old one leaves work in it, and today's finishes that."""
 
+import enum
+import logging
 import os
 import time
+from dataclasses import dataclass
 from pathlib import Path
 
 from leveret.tasks import App
@@ -10,8 +13,8 @@ FORMAT = int(os.environ["FORMAT"])
 """The format of the release that left the work."""
 IS_OLD = os.environ["RELEASE"] == "old"
 YEAR_S = 365 * 86_400
-EXPIRES_S = 40 * 86_400
-"""Early releases allow a chord no more. Its countdown begins again at each start."""
+EXPIRES_S = 100 * YEAR_S if FORMAT >= 12 else 40 * 86_400
+"""Early releases allow a chord no more than 40 days. Its countdown begins again at each start."""
 
 app = App("shop", broker=os.environ["URL"], backend="rpc://")
 app.conf.result_expires = EXPIRES_S
@@ -187,3 +190,44 @@ if FORMAT >= 4:
         app.workflow(keep=10 * YEAR_S),
         (finished, sleeper, order, split_bill, checked, tolerant, cancelled),
     )
+
+
+class Size(enum.Enum):
+    SMALL = 1
+
+
+class Status(enum.StrEnum):
+    PAID = "paid"
+
+
+@dataclass
+class Line:
+    count: int
+
+
+def typed():
+    return [Line(2), Status.PAID, Size.SMALL, (1, 2), {3: 4}]
+
+
+def spill(self):
+    self.emit("half")
+    logging.getLogger("shop").warning("about to fail")
+    raise KeyError("log")
+
+
+def ship(customer, parcel):
+    return note("parcels", f"{customer} {parcel}")
+
+
+async def limited(flow, customer):
+    values = await flow.call(typed)
+    flow.emit(customer)
+    await flow.call(note, "limited", flow.id)
+    payloads = [await flow.wait_for("paid"), await flow.wait_for("paid")]
+    return [repr(values), payloads]
+
+
+if FORMAT >= 12:
+    spill = app.task(bind=True)(spill)
+    ship = app.task(unique=True, at_most=2, limit_by="customer")(ship)
+    limited = app.workflow(keep=10 * YEAR_S, at_most=1, limit_by="customer")(limited)
