@@ -10,7 +10,6 @@ import trio
 
 from leveret.tasks import App
 from leveret.tasks.workflows import current_step
-from leveret.transport import Format
 from tests.support.management.workflows import RUNS, serving
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -153,18 +152,6 @@ async def test_an_operator_can_ask_for_a_new_key(path):
         assert "SUCCESS" == await bank.status()
 
     assert {"first": 1, "reserve": 1, "charge": 2} == bank.key_counts()
-
-
-@pytest.mark.parametrize("path", [ONE, ALL], ids=["one", "all"])
-async def test_a_retry_is_refused_while_nodes_would_derive_a_new_key(path, monkeypatch):
-    monkeypatch.setattr(Format, "KEPT_STEP_KEYS", 99)
-    async with failed("task") as bank:
-        bank.is_down = False
-        refusal = (await bank.retry(path)).json
-        assert "choose new keys" in refusal["reason"]
-        assert "with `leveret ctl`, add --new-keys" == refusal["remedy"]
-        await bank.retry(path, new_keys=True)
-        assert "SUCCESS" == await bank.status()
 
 
 async def test_a_task_that_is_sent_again_can_be_revoked_again():

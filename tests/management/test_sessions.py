@@ -8,8 +8,9 @@ from functools import partial
 import pytest
 import trio
 
+from leveret.catalog.commands import SetParameter
+from leveret.management.http import logouts
 from leveret.testing import broker, settings
-from leveret.transport import Format
 from tests.support.http_api import Api, managed
 
 
@@ -207,19 +208,16 @@ async def test_a_logout_outlasts_the_last_virtual_host(autojump_clock) -> None:
 async def test_a_logout_that_a_virtual_host_stores_leaves_it_before_its_deletion(
     autojump_clock, monkeypatch
 ) -> None:
-    monkeypatch.setattr(Format, "CLUSTER_PARAMETERS", 99)  # as while the format is held
+    # Before format 12, each logout was stored in a virtual host.
+    monkeypatch.setattr(logouts, "SetParameter", lambda _, *rest: SetParameter("/", *rest))
     async with managed() as here:
         browser = here.api.as_user("")
         cookie, _ = await session_of(browser)
         await browser.call("DELETE", "/api/login", headers=cookie)
-        last = await here.api.call("DELETE", "/api/vhosts/%2F")
-        await here.api.call("PUT", "/api/vhosts/shop")
-        other = await here.api.call("DELETE", "/api/vhosts/%2F")
-        monkeypatch.undo()
-        upgraded = await here.api.call("DELETE", "/api/vhosts/shop")
+        deleted = await here.api.call("DELETE", "/api/vhosts/%2F")
         ended = await browser.call("GET", "/api/whoami", headers=cookie)
 
-    assert [400, 204, 204, 401] == [one.status for one in (last, other, upgraded, ended)]
+    assert [204, 401] == [deleted.status, ended.status]
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -13,7 +13,6 @@ import msgspec
 from leveret.broker.nesting import check_nesting
 from leveret.catalog.commands import SetParameter
 from leveret.catalog.model import CatalogModel, Parameter
-from leveret.transport import Format
 
 COMPONENT: Final = "global"
 """The component name of global parameters in the catalog."""
@@ -44,13 +43,6 @@ def storage_vhost(model: CatalogModel, *, exclude: str | None = None) -> str:
     """
     names = sorted(vhost.name for vhost in model.vhosts() if vhost.name != exclude)
     return "/" if "/" in names else next(iter(names), "")
-
-
-def logouts_vhost(model: CatalogModel, *, exclude: str | None = None) -> str:
-    """Return where to record logouts: in no virtual host, if the cluster's format allows that."""
-    if model.format >= Format.CLUSTER_PARAMETERS:
-        return ""
-    return storage_vhost(model, exclude=exclude)
 
 
 def global_parameters(model: CatalogModel) -> Mapping[str, Parameter]:

@@ -13,7 +13,6 @@ from leveret.tasks.worker import Worker
 from leveret.tasks.worker.conditions import limit_view
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
-from leveret.transport import Format
 from tests.support.tasks.workers import Farm, mortal_worker
 
 
@@ -296,25 +295,6 @@ async def test_limits_work_for_a_worker_that_cannot_show_its_numbers(
     async with worker(app, farm.url, concurrency=4):
         await send_all(app, range(8), 3)
         assert 2 == await most_at_once(farm, 1)
-
-
-async def test_the_code_applies_while_the_format_is_held(
-    leveret_broker, autojump_clock, monkeypatch
-):
-    farm = Deployment(leveret_broker.url, at_most=2)
-    app = farm.app()
-    format_ = Format.IF_ABSENT
-    monkeypatch.setattr(Format, "IF_ABSENT", 1000)
-
-    async with worker(app, farm.url, concurrency=6):
-        await send_all(app, range(30), 3)
-        assert 2 == await most_at_once(farm, 1)
-        with pytest.raises(ValueError, match="Finish the upgrade"):
-            await farm.limit(app).pause_async(5)
-        monkeypatch.setattr(Format, "IF_ABSENT", format_)
-        assert 2 == await most_at_once(farm, 6)
-        await farm.limit(app).set_async(at_most=4)
-        assert 4 == await most_at_once(farm, 1)
 
 
 def test_an_eager_task_can_pause_a_limit_without_a_broker():

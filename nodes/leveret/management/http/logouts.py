@@ -13,7 +13,6 @@ from typing import Final
 import msgspec
 import trio
 
-from leveret.broker.global_parameters import logouts_vhost
 from leveret.catalog.commands import ClearParameter, SetParameter
 from leveret.management.operations.catalog_access import (
     CHANGE_TIMEOUT_S,
@@ -129,7 +128,7 @@ async def _record_logout(context: NodeContext, name: str, expires_at_s: int) -> 
         and msgspec.json.decode(one.value, type=_LogoutRecord).until_s < now_s
     ]
     value = msgspec.json.encode(_LogoutRecord(expires_at_s))
-    ended = SetParameter(logouts_vhost(model), ENDED_SESSION, name, value)
+    ended = SetParameter("", ENDED_SESSION, name, value)  # in no virtual host
     for reply in await change_catalog_batch(context, [*expired, ended]):
         if isinstance(reply, OperationError):
             raise reply

@@ -23,7 +23,6 @@ from leveret.catalog.commands import (
 from leveret.catalog.model import CatalogModel, Entity
 from leveret.node.definitions.merge import submit_all
 from leveret.node.plurals import Count
-from leveret.transport import Format
 
 from .context import NodeContext
 from .errors import OperationError
@@ -75,8 +74,7 @@ async def change_catalog[E: Entity](context: NodeContext, command: Command[E]) -
         OperationError: the command was refused, or wasn't committed in time.
     """
     condition = current_create_only.get()
-    can_check = isinstance(command, Put) and context.catalog.model.format >= Format.IF_ABSENT
-    if condition is not None and can_check and not condition.is_created:
+    if condition is not None and isinstance(command, Put) and not condition.is_created:
         return await _create(context, command, condition)
     try:
         done = await context.catalog.change(command, CHANGE_TIMEOUT_S, _current_user())

@@ -25,7 +25,6 @@ from leveret.catalog.model import Entity
 from leveret.extensions.task_limits import LimitStatus, Numbers, Pause, read_rate
 from leveret.task_protocol.keys import key_forms, short_key
 from leveret.task_protocol.limits import LIMIT_QUEUE_PREFIX, QUEUE_NAME_PART_MAX
-from leveret.transport import Format
 
 from .access_rules import VHOST_CONTENTS_ACCESS, may_use_queue
 from .catalog_access import change_catalog_batch, read_catalog_requiring
@@ -194,18 +193,12 @@ async def resume_task_limit(
 
 async def _find(context: NodeContext, vhost: str, name: str, key: str | None = None) -> LimitStatus:
     """Return a limit that the current user may change."""
-    model = await read_catalog_requiring(context, vhost=vhost)
+    await read_catalog_requiring(context, vhost=vhost)
     if not await may_use_limit(context, vhost, name, "configure"):
         raise OperationError(
             "forbidden",
             f"changing the limit {name} needs the permission configure on the queues "
             f"{LIMIT_QUEUE_PREFIX}{name}.*",
-        )
-    if model.format < Format.IF_ABSENT:
-        raise OperationError(
-            "refused",
-            "limits cannot be changed or paused yet, because the cluster has an older data format",
-            remedy="finish the upgrade; `leveret ctl cluster status` shows what it waits for",
         )
     status = context.services.task_limits.of(vhost).statuses.get(name)
     if status is None:

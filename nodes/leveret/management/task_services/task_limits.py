@@ -42,7 +42,6 @@ from leveret.management.operations.table import (
 )
 from leveret.task_protocol.limits import presence_key
 from leveret.task_protocol.names import LEASE_EXCHANGE
-from leveret.transport import Format
 
 if TYPE_CHECKING:
     from leveret.broker.clients.session import Session
@@ -132,8 +131,6 @@ def _commands_for(
     context: NodeContext, vhost: str, app: str, declarations: list[Declaration]
 ) -> list[Command[Entity]]:
     """Return the commands that store what is new about a worker's limits."""
-    if context.catalog.model.format < Format.IF_ABSENT:
-        return []
     limits = context.services.task_limits.of(vhost)
     commands: list[Command[Entity]] = []
     for one in declarations:

@@ -13,7 +13,6 @@ from leveret.broker.global_parameters import (
     HOLD_FORMAT,
     decode_parameter_value,
     global_parameters,
-    logouts_vhost,
     make_set_parameter_command,
     storage_vhost,
 )
@@ -32,7 +31,6 @@ from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.operation import operation
 from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.node.definitions.policies import ENDED_SESSION
-from leveret.transport import Format
 
 SUBJECT: Final = "Nodes and cluster"
 
@@ -57,14 +55,7 @@ async def move_global_parameters(context: NodeContext, vhost: str) -> None:
         if home and one.vhost == vhost and one.component in {COMPONENT, MOVE_PLAN}:
             await change_catalog(context, SetParameter(home, one.component, one.name, one.value))
         elif one.vhost == vhost and one.component == ENDED_SESSION:
-            target = logouts_vhost(model, exclude=vhost)
-            if not target and model.format < Format.CLUSTER_PARAMETERS:
-                raise OperationError(
-                    "refused",
-                    f'"{vhost}" is the last virtual host, and records who has logged out',
-                    remedy="add another virtual host first, or finish the upgrade",
-                )
-            await change_catalog(context, SetParameter(target, one.component, one.name, one.value))
+            await change_catalog(context, SetParameter("", one.component, one.name, one.value))
 
 
 @operation(access=POLICYMAKER, http_equivalent="PUT /api/global-parameters/{name}")

@@ -50,7 +50,7 @@ from leveret.task_protocol.histories.timeline import failure_reason
 
 from .control import ACCEPT_HELP, cancel_run, resume_run, send_to_run
 from .history import load_history
-from .retry_plan import NEW_KEYS_HELP, RetryPlan, RetrySkipped, require_kept_keys
+from .retry_plan import NEW_KEYS_HELP, RetryPlan, RetrySkipped
 from .runs import history_queues, shown_run_state
 from .step_failure import find_step_failure
 
@@ -82,8 +82,6 @@ async def run_batch(
     """Count a [batch](../guides/failed-tasks.md#over-http) of the runs that you may change."""
     if action == "discard" and state != "failure":
         raise OperationError("refused", "only failed runs can be discarded; cancel the others")
-    if action == "retry" and not new_keys:
-        require_kept_keys(context)
     failed_in_step |= action == "retry"
     wanted = _RunFilter(
         error.strip().lower(),

@@ -47,7 +47,7 @@ from leveret.task_protocol.histories.timeline import Event, failure_reason, time
 
 from .history import PREVIEW_BYTES, find_run, load_history, read_history_messages
 from .publishing import publish_records
-from .retry_plan import NEW_KEYS_HELP, NEW_KEYS_REMEDY, RetryPlan, RetrySkipped, require_kept_keys
+from .retry_plan import NEW_KEYS_HELP, NEW_KEYS_REMEDY, RetryPlan, RetrySkipped
 from .step_failure import find_step_failure
 
 SUBJECT: Final = "Workflows"
@@ -231,8 +231,6 @@ async def retry_run(
             "refused",
             f'the workflow run "{run}" cannot be retried, because it is neither failed nor paused',
         )
-    if not new_keys:
-        require_kept_keys(context)
     step_id, steps = _choose_steps(history, run, (step or "").strip())
     plan = RetryPlan(context, "repeat children", new_keys=new_keys)
     try:

@@ -15,7 +15,6 @@ from leveret.task_protocol.histories import names, records, run_states
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record, Reopen, Retry, Version
 from leveret.task_protocol.histories.timeline import Event, timeline
-from leveret.transport import Format
 
 from .history import load_history
 from .step_failure import StepFailure, find_interruption, find_step_failure
@@ -42,17 +41,6 @@ class RetrySkipped(OperationError):
 
     def __init__(self, reason: str, remedy: str = "") -> None:
         super().__init__("refused", reason, remedy=remedy)
-
-
-def require_kept_keys(context: NodeContext) -> None:
-    """Raise OperationError unless all nodes know that a failed step keeps its key."""
-    if context.catalog.model.format < Format.KEPT_STEP_KEYS:
-        raise OperationError(
-            "refused",
-            f"a failed step can keep its idempotency key only from format {Format.KEPT_STEP_KEYS} "
-            "on. Finish the cluster's upgrade, or choose new keys, which may repeat its effect",
-            remedy=NEW_KEYS_REMEDY,
-        )
 
 
 class RetryPlan:
