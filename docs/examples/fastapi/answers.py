@@ -44,8 +44,7 @@ async def stream_answer(
         async for entry in result.output(after=last_event_id):
             event = "again" if entry.is_new_attempt else "word"
             yield ServerSentEvent(event=event, data=entry.value or "", id=str(entry.position))
-    except LookupError:  # it has expired, or was forgotten
-        yield ServerSentEvent(event="end", data="GONE")
-        return
-    async for update in result.follow():
-        yield ServerSentEvent(event="end", data=update.state)
+    except Exception:  # noqa: BLE001 - the task has failed, or its output has expired
+        yield ServerSentEvent(event="end", data="FAILURE")
+    else:
+        yield ServerSentEvent(event="end", data="SUCCESS")

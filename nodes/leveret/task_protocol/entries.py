@@ -36,6 +36,10 @@ ATTEMPT_HEADER: Final = "told-attempt"
 _STEP_HEADER: Final = "told-step"
 RESTARTS_HEADER: Final = "told-restarts"
 _FIRST_HEADER: Final = "told-first"
+_END_STATE_HEADER: Final = "told-end-state"
+RESENT_HEADER: Final = "x-again"
+"""Marks a batch whose entries may be stored already. The client also sets it after a reconnect."""
+_CLOSER_PREFIX: Final = "closes "
 CONTENT_TYPE: Final = "application/x-leveret-entries"
 
 ATTEMPTS_PER_REPLACEMENT: Final = 1 << 20
@@ -85,11 +89,38 @@ class Author(msgspec.Struct, frozen=True):
     call_number: int = 0
     restarts: int = 0
 
+    @classmethod
+    def of_code(cls, epoch: str, reopen_count: int) -> Author:
+        """Return the author for a workflow's code. After a retry, that may emit other values."""
+        return cls(f"code {epoch}.{reopen_count}")
+
+    @classmethod
+    def closing(cls, step: str) -> Author:
+        """Return the author of an empty batch after which no output of this step counts."""
+        return cls(_CLOSER_PREFIX + step, step=step)
+
+    @property
+    def is_retraction(self) -> bool:
+        """Whether it stands for no attempt. A run's worker makes a step's output obsolete so."""
+        return bool(self.step) and not self.attempt
+
+    @property
+    def closes_step(self) -> bool:
+        """Whether it comes from `closing`."""
+        return self.id.startswith(_CLOSER_PREFIX)
+
+    @property
+    def is_first(self) -> bool:
+        """In a run, whether no other author of its step can have valid values."""
+        return self.attempt == 1 if self.step else self.id.endswith(".0.0")
+
 
 class EntryBatch(msgspec.Struct, frozen=True):
     """The entries in one message.
 
     first: the number of the first entry. Each author counts each kind from 0.
+    state: in a CLOSED batch, the call's last state, unless that is SUCCESS. The last batch of a
+        step's task has the state SUCCESS.
     """
 
     kind: str
@@ -97,6 +128,8 @@ class EntryBatch(msgspec.Struct, frozen=True):
     first: int
     entries: Sequence[Entry]
     offset: int = 0
+    state: str = ""
+    is_resent: bool = False
 
 
 _decode_entries: Final = msgspec.msgpack.Decoder(list[Entry]).decode
@@ -162,6 +195,8 @@ def encode_batch(
         _STEP_HEADER: author.step,
         CALL_NUMBER_HEADER: author.call_number,
         RESTARTS_HEADER: author.restarts,
+        _END_STATE_HEADER: batch.state,
+        RESENT_HEADER: batch.is_resent,
     }
     headers = {
         FILTER_VALUE_HEADER: key,  # every caller would receive a message without one
@@ -194,9 +229,11 @@ def decode_batch(headers: Mapping[str, object], body: bytes, offset: int) -> Ent
         return None
     try:
         author = msgspec.convert(fields, Author)
-        return EntryBatch(str(kind), author, first, _decode_entries(body), offset)
+        added = _decode_entries(body)
     except msgspec.DecodeError:  # anybody may write into the stream of results
         return None
+    state = str(headers.get(_END_STATE_HEADER, ""))
+    return EntryBatch(str(kind), author, first, added, offset, state, RESENT_HEADER in headers)
 
 
 def current_batches(batches: Iterable[EntryBatch], call_number: int = 0) -> list[EntryBatch]:

@@ -1,5 +1,9 @@
 """Reads the records of calls and runs."""
 
+from contextlib import nullcontext
+
+import pytest
+
 from leveret import client
 from leveret.task_protocol.entries import KEY_PREFIX
 from leveret.task_protocol.names import RESULT_STREAM
@@ -11,9 +15,29 @@ def shown(entry):
     return AGAIN if entry.is_new_attempt else entry.value
 
 
-async def values(handle, after=0):
-    """Return the whole output of a call or a run."""
-    return [shown(entry) async for entry in handle.output(after, timeout=1000)]
+async def values(handle, after=0, *, raises=None):
+    """Return the whole output of a call or a run, whose loop must end with `raises`, if given."""
+    return [shown(entry) async for entry in entries_of(handle, after, raises=raises)]
+
+
+async def entries_of(handle, after=0, *, raises=None):
+    with pytest.raises(raises) if raises else nullcontext():
+        async for entry in handle.output(after, timeout=1000):
+            yield entry
+
+
+async def valid_values(handle, *, raises=None):
+    """Return what a reader ends with. One that returns at any position must get the same rest."""
+    whole = [entry async for entry in entries_of(handle, raises=raises)]
+    valid = []
+    for index, entry in enumerate(whole, 1):
+        rest = [one async for one in entries_of(handle, entry.position, raises=raises)]
+        assert whole[index:] == rest
+        if entry.is_new_attempt:
+            valid = [one for one in valid if one.step != entry.step]
+        else:
+            valid.append(entry)
+    return [entry.value for entry in valid]
 
 
 async def stored_batches(url):

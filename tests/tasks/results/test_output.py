@@ -5,6 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import date
+from itertools import islice
 
 import pytest
 import trio
@@ -13,7 +14,7 @@ from leveret.broker.queues.leader import result_expiry
 from leveret.task_protocol import entries
 from leveret.task_protocol.entries import OUTPUT, Author, Entry, EntryBatch
 from leveret.tasks import exceptions
-from leveret.tasks.results import records
+from leveret.tasks.results import output_watch, records
 from leveret.tasks.results.output_order import OutputOrder
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
@@ -22,7 +23,7 @@ from tests.support.http_api import managed
 from tests.support.like_rabbitmq import hide_extensions
 from tests.support.management.failed_calls import CALLS, KEPT, add_user, change_all
 from tests.support.tasks.interpreter import python
-from tests.support.tasks.records import AGAIN, shown, stored_batches, values
+from tests.support.tasks.records import AGAIN, entries_of, shown, stored_batches, values
 from tests.support.tasks.workers import mortal_worker
 from tests.support.virtual_time import until
 from tests.support.waiting import WITHIN_S
@@ -53,9 +54,11 @@ async def test_an_early_a_late_and_a_returning_reader_agree(
     async with worker(app, leveret_broker.url):
         result = await app.call_async(count.s(5, 1, error), ignore_result=ignore_result)
         started_s = trio.current_time()
-        early = [(entry, trio.current_time() - started_s) async for entry in result.output()]
-        late = [entry async for entry in app.AsyncResult(result.id).output()]
-        rests = [await values(result, entry.position) for entry in late]
+        raises = error and (exceptions.TaskError if ignore_result else KeyError)
+        live = entries_of(result, raises=raises)
+        early = [(entry, trio.current_time() - started_s) async for entry in live]
+        late = [entry async for entry in entries_of(app.AsyncResult(result.id), raises=raises)]
+        rests = [await values(result, entry.position, raises=raises) for entry in late]
 
     assert [(n, n) for n in range(5)] == [(entry.value, int(at_s)) for entry, at_s in early]
     assert [entry for entry, _ in early] == late
@@ -164,8 +167,12 @@ def test_output_leaves_a_child_process_and_a_greenlet(celery_project, pool):
     celery_project.start("worker", "--pool", pool, "--concurrency", "1")
     printed = celery_project.call("""
         result = count.delay()
-        print([entry.value for entry in result.output()] == [*range(2000)])
-        print(type(result.get(propagate=False)).__name__)
+        output = result.output()
+        print([next(output).value for _ in range(2000)] == [*range(2000)])
+        try:
+            next(output)
+        except ValueError:
+            print("ValueError")
     """)
     assert ["True", "ValueError"] == printed
 
@@ -225,7 +232,8 @@ async def test_output_stays_while_the_call_runs_and_expires_with_its_result(
     async with worker(app, leveret_broker.url):
         result = await app.call_async(count.s(3, 20, error), ignore_result=ignore_result)
         await trio.sleep(62)
-        assert [0, 1, 2] == await values(result)
+        raises = error and (exceptions.TaskError if ignore_result else KeyError)
+        assert [0, 1, 2] == await values(result, raises=raises)
     await leveret_broker.restart()
     await trio.sleep(8)
     assert [] == await stored_batches(leveret_broker.url)
@@ -256,7 +264,9 @@ async def test_a_discard_deletes_the_output_of_its_own_call(app, count, leveret_
     leveret_drops.expect(reason, KEPT)
     async with managed() as here, worker(app, here.cluster.url):
         for id_, error in ("gone", "hare"), ("reused", "hare"), ("reused", None):
-            await values(await app.call_async(count.s(1, 0, error), task_id=id_))
+            await values(
+                await app.call_async(count.s(1, 0, error), task_id=id_), raises=error and KeyError
+            )
         if reason == "purged":
             queue = f"/api/queues/%2F/{KEPT}"
             seen = await here.api.get(f"{queue}/selection")
@@ -273,10 +283,10 @@ async def test_a_discard_deletes_the_output_of_its_own_call(app, count, leveret_
 async def test_a_failed_call_that_is_run_again_goes_on_with_a_new_attempt(app, count):
     async with managed() as here, worker(app, here.cluster.url):
         result = await count.send(2, 10, "hare")
-        assert [0, 1] == await values(result)
+        assert [0, 1] == await values(result, raises=KeyError)
         await change_all(here.api, f"{CALLS}/rerun")
         await trio.sleep(1)
-        assert [0, 1, AGAIN, 0, 1] == await values(result)
+        assert [0, 1, AGAIN, 0, 1] == await values(result, raises=KeyError)
 
 
 @virtual_time
@@ -307,7 +317,10 @@ def test_emit_refuses_what_cannot_be_stored(app, monkeypatch):
     assert "Emit it in parts" in str(emit.apply(["x" * (1 << 20)]).result)
     result = emit.apply(["x" * 900_000] * 3)
     assert "more than 2 MiB in one attempt" in str(result.result)
-    assert 2 == len([*result.output()])
+    output = result.output()
+    assert 2 == len([*islice(output, 2)])
+    with pytest.raises(ValueError, match="more than 2 MiB"):
+        next(output)
     with pytest.raises(TypeError, match="position"):
         result.output("7")
 
@@ -509,9 +522,9 @@ def test_a_reader_sorts_out_repeats_and_attempts_that_overlap():
 
     def read(after):
         order = OutputOrder(after)
-        for offset, fields in enumerate(stored):
-            order.add(batch(*fields, offset))
-        order.end_with("A", len(stored))
+        batches = [batch(*fields, offset) for offset, fields in enumerate(stored)]
+        while not (all(map(order.add, batches)) and order.catch_up() and order.end_with("A", 5)):
+            pass
         return list(order.unread)
 
     whole = read(0)
@@ -562,3 +575,72 @@ def test_a_thread_reads_on_after_the_main_thread_has_ended(leveret_blocking_brok
     """
 
     assert ["1", "2"] == python(program, leveret_blocking_broker.url)
+
+
+@pytest.mark.parametrize("error_type", [StopIteration, StopAsyncIteration])
+def test_no_exception_looks_like_the_end_of_the_loop(app, error_type):
+    @app.task(bind=True)
+    def answer(self):
+        self.emit("half")
+        raise error_type
+
+    with pytest.raises(RuntimeError):
+        list(answer.apply().output())
+
+
+@virtual_time
+async def test_the_loop_raises_after_a_revocation_and_a_silent_failure(app, leveret_broker, count):
+    @app.task(bind=True)
+    async def answer(self):
+        if self.request.retries:
+            raise KeyError
+        self.emit("half")
+        raise self.retry(countdown=1)
+
+    async with worker(app, leveret_broker.url) as running:
+        assert ["half", AGAIN] == await values(await answer.send(), raises=KeyError)
+        result = await count.send(5, 10)
+        await anext(result.output())
+        running.registry.revoke([result.id], terminate=True)
+        assert [0] == await values(result, raises=exceptions.TaskRevokedError)
+
+
+@virtual_time
+async def test_a_reader_holds_one_page_and_a_returning_one_reads_only_the_rest(
+    app, leveret_broker, count, monkeypatch
+):
+    monkeypatch.setattr(records, "PAGE_BYTES", 2_000)
+    monkeypatch.setattr(output_watch, "RECENT_BYTES_MAX", 5_000)
+    added = []
+    add = OutputOrder.add
+    monkeypatch.setattr(OutputOrder, "add", lambda *args: (added.append(args[1]), add(*args))[1])
+    async with worker(app, leveret_broker.url):
+        result = await count.send(200, 1)
+        slow = result.output()
+        first = await anext(slow)
+        await result
+        read = [first]
+        async for entry in slow:
+            read.append(entry)
+            assert len({one.offset for one in added}) < len(read) + 15
+        added.clear()
+        assert [197, 198, 199] == await values(result, read[-4].position)
+
+    assert [*range(200)] == [entry.value for entry in read]
+    assert len(added) <= 8
+
+
+@virtual_time
+async def test_output_that_expires_between_two_pages_is_missed(
+    app, leveret_broker, count, monkeypatch
+):
+    monkeypatch.setattr(records, "PAGE_BYTES", 1)
+    app.conf.result_expires = 20
+    async with worker(app, leveret_broker.url):
+        result = await count.send(10, 1)
+        await result
+        output = result.output()
+        await anext(output)
+        await trio.sleep(60)
+        with pytest.raises(LookupError, match="expired"):
+            await anext(output)

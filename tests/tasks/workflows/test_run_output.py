@@ -251,7 +251,7 @@ async def test_a_step_that_fails_for_good_keeps_its_values(app, leveret_worker):
         await flow.with_options(retries=1).call(speak)
 
     async with leveret_worker(app):
-        assert ["half", AGAIN, "half"] == await values(await main.send())
+        assert ["half", AGAIN, "half"] == await values(await main.send(), raises=OSError)
 
 
 async def test_the_result_of_a_signature_does_not_hide_the_runs_output(app, leveret_worker):

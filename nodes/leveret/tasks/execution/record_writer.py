@@ -18,6 +18,7 @@ from leveret.task_protocol import entries
 from leveret.task_protocol.entries import CLOSED, LOG, OUTPUT, Author, Entry, EntryBatch
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks import states
 from leveret.tasks.protocol.batch import OutgoingMessage
 from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.support.frames import clear_frames
@@ -43,9 +44,18 @@ class RecordPlace(NamedTuple):
     lifetime: Mapping[str, Any]
     stream: Queue | None
 
-    def messages(self, kind: str, first: int, added: Sequence[Entry]) -> list[OutgoingMessage]:
+    def messages(
+        self,
+        kind: str,
+        first: int,
+        added: Sequence[Entry],
+        *,
+        state: str = "",
+        is_resent: bool = False,
+    ) -> list[OutgoingMessage]:
         """Return the messages that add entries, which have the numbers from `first` on."""
-        parts = entries.split_batch(EntryBatch(kind, self.author, first, added))
+        batch = EntryBatch(kind, self.author, first, added, state=state, is_resent=is_resent)
+        parts = entries.split_batch(batch)
         encoded = (entries.encode_batch(self.id, part, self.lifetime) for part in parts)
         return [OutgoingMessage("", RESULT_STREAM, *message, self.stream) for message in encoded]
 
@@ -72,6 +82,7 @@ class RecordWriter:
         self._lock = interruptible_lock()
         self._output: list[Entry] = []
         self._sent_output_count = 0
+        self._has_unconfirmed_output = False
         self._lines: deque[Entry] = deque()
         self._lines_size = 0
         self._line_count = 0
@@ -133,7 +144,12 @@ class RecordWriter:
             await self._send_lines()
             if output := self._output[:]:
                 assert self._send is not None
-                await self._send(self._place.messages(OUTPUT, self._sent_output_count, output))
+                messages = self._place.messages(
+                    OUTPUT, self._sent_output_count, output, is_resent=self._has_unconfirmed_output
+                )
+                self._has_unconfirmed_output = True
+                await self._send(messages)
+                self._has_unconfirmed_output = False
                 self._sent_output_count += len(output)
                 with self._lock:
                     del self._output[: len(output)]
@@ -176,15 +192,27 @@ class RecordWriter:
                 self._output.clear()
             raise
 
+    @property
+    def has_sent_output(self) -> bool:
+        """Whether the broker has any values of this author."""
+        return self._sent_output_count > 0
+
     async def mark_next_attempt(self) -> None:
-        """Make a step's output obsolete before its retry, which may succeed without any.
+        """Make a step's output obsolete, for example because its retry may succeed without any.
 
         A call needs no such mark, because its result names the author whose output counts.
         """
-        if self._sent_output_count and self.author.step:
+        if self.has_sent_output and self.author.step:
             place = self._place._replace(author=replace(self.author, id=new_id()))
             await self._send_if_possible(place.messages(OUTPUT, 0, []))
 
-    async def mark_end(self, *others: OutgoingMessage) -> None:
+    def success_messages(self) -> list[OutgoingMessage]:
+        """Return what tells readers that this author's output of a step is the one that counts."""
+        if not (self.has_sent_output and self.author.step):
+            return []
+        return self._place.messages(OUTPUT, self._sent_output_count, [], state=states.SUCCESS)
+
+    async def mark_end(self, state: str, *others: OutgoingMessage) -> None:
         """Tell readers that the call has ended, because no stored result will."""
-        await self._send_if_possible([*self._place.messages(CLOSED, 0, []), *others])
+        last = self._place.messages(CLOSED, 0, [], state="" if state == states.SUCCESS else state)
+        await self._send_if_possible([*last, *others])

@@ -41,7 +41,7 @@ from .join_guard import (  # noqa: F401 - where Celery has it
     finishing_task_meta,
     within_task,
 )
-from .output import Output, check_position, known_output
+from .output import End, Output, check_position, known_output, unstored_failure
 from .output_sources import CallOutput
 from .updates import Subscription, Update, Updates
 
@@ -332,7 +332,7 @@ class AsyncResult[T](ResultBase):
     def output(self, after: int = 0, timeout: float | None = None) -> Output:
         """Return what the task has emitted and will emit, for `for` or `async for`.
 
-        The loop ends with the task, even if that fails.
+        The loop ends with the task. If that hasn't succeeded, it raises what `get` would.
 
         after: the `position` of the last entry that you already have.
 
@@ -346,15 +346,24 @@ class AsyncResult[T](ResultBase):
         app = self.app
         batches = app._results.eager_outputs.get(self.id, ())
         if batches or app.conf.task_always_eager:
-            return known_output(batches, app.conf, after)
+            meta = app._results.cache.meta(self.id)
+            state = batches[-1].state if batches else meta.status
+            failure = meta if meta.is_ready else unstored_failure(self.id, state)
+            end = self._output_end(failure if state in states.PROPAGATE_STATES else None)
+            return known_output(batches, end, app.conf, after)
         self._check_results_enabled()
         return Output(
-            CallOutput(app, self.id, after),
+            CallOutput(app, self.id, after, self._output_end),
             app.conf,
             timeout,
             f"task {self.id}",
             app._transports.alarm_note,
         )
+
+    def _output_end(self, failure: TaskMeta | None) -> End:
+        if failure is None:
+            return End()
+        return End(partial(self._value_or_raise, failure, propagate=True))
 
     def _to_update(self, meta: TaskMeta) -> Update:
         return Update(meta.status, self._decode(meta))
@@ -862,7 +871,7 @@ class EagerResult(AsyncResult[T]):
         """Return what the task has emitted."""
         check_position(after)
         conf, batches = self._emitted or (self.app.conf, [])
-        return known_output(batches, conf, after)
+        return known_output(batches, End(self.get), conf, after)
 
     def maybe_throw(
         self,

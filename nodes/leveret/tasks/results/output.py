@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 from weakref import finalize
+
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks import states
+from leveret.tasks.exceptions import TaskError, TaskRevokedError
 
 from .output_order import OutputOrder, Placed
 from .records import decode_value
@@ -29,8 +33,12 @@ class OutputEntry:
     """In a run's output, the key of the step. It is empty for the workflow's own values."""
 
 
+@dataclass(frozen=True)
 class End:
     """What a source of output gives after its last entry."""
+
+    raise_failure: Callable[[], object] = lambda: None
+    """Raises what `get` would, if anything."""
 
 
 class Output:
@@ -38,6 +46,7 @@ class Output:
 
     The reading starts with the loop. It stops at the end of the task or run, or when nothing refers
     to this object any more, so you can simply leave the loop. A cancelled `anext` loses no entry.
+    If the task or run hasn't succeeded, the loop raises its exception after the last entry.
     """
 
     def __init__(
@@ -72,6 +81,10 @@ class Output:
 
     def _to_entry(self, placed: Placed | End, stop: type[Exception]) -> OutputEntry:
         if isinstance(placed, End):
+            try:
+                placed.raise_failure()
+            except (StopIteration, StopAsyncIteration) as error:  # it would look like a success
+                raise RuntimeError(f"the task or run has raised {error!r}") from error
             raise stop
         position, step, entry = placed
         if entry is None:
@@ -89,9 +102,24 @@ def check_position(after: object) -> None:
         raise TypeError(f"after must be an entry's position, which is an int, but it is {after!r}")
 
 
-def known_output(batches: Iterable[EntryBatch], conf: Configuration, after: int) -> Output:
+def unstored_failure(task_id: str, state: str) -> TaskMeta | None:
+    """Return the failure, if any, of a call of which only the last state's name is known."""
+    if state not in states.PROPAGATE_STATES:
+        return None
+    error_type = TaskRevokedError if state == states.REVOKED else TaskError
+    text = (
+        f"task {task_id} has ended with {state}. Its result isn't stored, so look for the "
+        "reason in the worker's log"
+    )
+    return TaskMeta(task_id, state, error_type(text))
+
+
+def known_output(
+    batches: Sequence[EntryBatch], end: End, conf: Configuration, after: int
+) -> Output:
     """Return the output of a call that has run in this process."""
     order = OutputOrder(after)
-    for batch in batches:
-        order.add(batch)
-    return Output(KnownItems[Placed | End]([*order.unread, End()]), conf, None, "")
+    while not all(map(order.add, batches)):
+        pass  # it has rewound
+    items = KnownItems[Placed | End]([*order.unread, end])
+    return Output(items, conf, None, "")

@@ -1,6 +1,8 @@
 """Turns the batches of a record into what its readers get. No I/O.
 
-An entry's position depends only on the stored messages, so it is the same for every reader.
+An entry's position depends only on the stored messages, so it is the same for every reader. A
+reader begins at its last position, and keeps no values. In the rare case that it needs earlier
+batches, it *rewinds*: it reads the record again from the start, and offers only what is new.
 """
 
 from __future__ import annotations
@@ -22,75 +24,208 @@ class Placed(NamedTuple):
     entry: Entry | None
 
 
+class _NeedsEarlierBatches(Exception):
+    """The reader must rewind."""
+
+
 class OutputOrder:
-    """One reader's view of a record.
+    """One reader's view of a record. Give it the batches from `next_offset` on.
 
     after: the position up to which the reader has everything.
     """
 
     def __init__(self, after: int) -> None:
         self.unread: deque[Placed] = deque()
-        self.next_offset = 0
-        self.newest: EntryBatch | None = None
         self.has_gap = False
         """Whether the broker has deleted values that the reader needs."""
         self._after = after
-        self._values: dict[str, list[Entry]] = {}
-        """All values of each author, because one that was replaced may still end the call."""
-        self._authors: dict[tuple[str, int], Author] = {}
-        """The latest author of each step, and of the code of each start of a run."""
+        self._kept_authors: set[str] = set()
+        """The authors that were replaced and have come back, so that their values are repeated."""
+        self._keeps_code = False
+        """Whether to keep the values of a workflow's code, for a new attempt after a restart."""
+        self._start_at(max(after, 0) // POSITIONS_PER_MESSAGE)
 
-    def add(self, batch: EntryBatch) -> None:
-        """Read the next batch, unless it was read before. An empty one only begins an attempt."""
+    def _start_at(self, offset: int) -> None:
+        self.next_offset = offset
+        self.newest: EntryBatch | None = None
+        self.newest_output: EntryBatch | None = None
+        self._has_skipped = offset > 0
+        """Whether there may be earlier batches since the run's latest restart."""
+        self._restarts = 0
+        self._counts: dict[str, int] = {}
+        """How many values each author has emitted."""
+        self._values: dict[str, list[Entry]] = {}
+        self._latest: dict[str, str] = {}
+        """The latest author of each step."""
+        self._closed_steps: set[str] = set()
+        self._succeeded_steps: set[str] = set()
+        """A second copy of such a step's task may still run, but doesn't count."""
+        self._earlier_code: list[Entry] = []
+        """With `_keeps_code`, what the code has emitted before the latest restart."""
+
+    def add(self, batch: EntryBatch) -> bool:
+        """Read the next batch, unless it was read before. Return False after a rewind."""
         if batch.offset < self.next_offset or self.has_gap:
-            return
-        if self.newest is None and 0 < self._after < _first_position(batch.offset):
+            return True
+        try:
+            self._add(batch)
+        except _NeedsEarlierBatches:
+            self._start_at(0)
+            return False
+        return True
+
+    def skip_to(self, offset: int) -> None:
+        """Note that no batch before this offset is still to come."""
+        self.next_offset = max(self.next_offset, offset)
+
+    def catch_up(self) -> bool:
+        """Note that all stored batches were added. Return False after a rewind."""
+        if self.newest is None and self._has_skipped:
+            self._start_at(0)
+            return False
+        self.has_gap |= self.newest is None and self._after > 0
+        return True
+
+    def end_with(self, author_id: str, offset: int) -> bool:
+        """Note who has ended the call, in the message at `offset`. Return False after a rewind."""
+        try:
+            self._switch_at_end(author_id, max(offset, self.next_offset))
+        except _NeedsEarlierBatches:
+            self._start_at(0)
+            return False
+        return True
+
+    def _add(self, batch: EntryBatch) -> None:
+        if self.newest is None and self._has_skipped:
+            self._begin_within(batch)
+        elif self.newest is None and 0 < self._after < _first_position(batch.offset):
             self.has_gap = True  # the reader's last entry is gone, and so may be the next ones
             return
         self.next_offset = batch.offset + 1
         self.newest = batch
+        author = batch.author
         if batch.kind == CLOSED:
-            self._switch_at_end(batch.author.id, batch.offset)
+            self._switch_at_end(author.id, batch.offset)
         if batch.kind != OUTPUT:
             return
+        self.newest_output = batch
+        if author.restarts > self._restarts:
+            self._restart(author.restarts)
+        if self._counts_for_run(author):
+            self._add_output(batch)
+
+    def _counts_for_run(self, author: Author) -> bool:
+        if author.restarts < self._restarts or author.step in self._closed_steps:
+            return False
+        if author.is_retraction:
+            self._succeeded_steps.discard(author.step)
+        return author.step not in self._succeeded_steps
+
+    def _begin_within(self, batch: EntryBatch) -> None:
+        """Take the first batch of a reader that skips. It should have the reader's last value."""
         author = batch.author
-        values = self._values.setdefault(author.id, [])
-        count = len(values)
+        index = self._after - _first_position(batch.offset) - 1
+        has_value = batch.kind == OUTPUT and 0 <= index - batch.first < len(batch.entries)
+        if not has_value or (author.restarts and not author.step and not author.is_first):
+            raise _NeedsEarlierBatches
+        self._restarts = author.restarts
+        self._latest[author.step] = author.id
+        self._counts[author.id] = batch.first
+
+    def _restart(self, restarts: int) -> None:
+        """Forget the steps so far. One that still emits was abandoned."""
+        self._earlier_code += self._values.get(self._latest.get("", ""), ())
+        self._restarts = restarts
+        self._has_skipped = False
+        self._counts = {}
+        self._values = {}
+        self._latest = {}
+        self._closed_steps = set()
+        self._succeeded_steps = set()
+
+    def _add_output(self, batch: EntryBatch) -> None:
+        author = batch.author
+        if self._has_skipped and author.id not in self._counts:
+            self._meet_author(batch)
+        count = self._counts.get(author.id, 0)
         if batch.first > count:
             self.has_gap = True
             return
-        values += batch.entries[count - batch.first :]
-        if batch.entries and len(values) == count:  # it was sent twice
+        new = list(batch.entries[count - batch.first :])
+        if batch.entries and not new:  # it was sent twice
             return
-        previous = self._authors.get((author.step, author.restarts), author)
-        self._authors[author.step, author.restarts] = author
-        if previous.id == author.id:
-            self._place(batch.offset, author.step, values, count)
-        elif self._values.get(previous.id):
-            self._begin_again(batch.offset, author.step, values)
+        previous = self._latest.get(author.step, author.id)
+        if previous == author.id:
+            self._place(batch.offset, author.step, new, count)
+        elif self._counts[previous]:
+            self._begin_again(batch.offset, author.step, author.id, new)
         else:  # an empty batch has marked this attempt already
-            self._place(batch.offset, author.step, values, 0)
+            earlier = self._earlier_values(author.id, batch.offset)
+            self._place(batch.offset, author.step, earlier + new, count - len(earlier))
+        self._latest[author.step] = author.id
+        self._counts[author.id] = count + len(new)
+        if author.id in self._kept_authors or (self._keeps_code and not author.step):
+            self._values.setdefault(author.id, []).extend(new)
+        if author.closes_step:
+            self._closed_steps.add(author.step)
+        elif batch.state:
+            self._succeeded_steps.add(author.step)
 
-    def end_with(self, author_id: str, offset: int) -> None:
-        """Note which author has completed the call, in the message at `offset`."""
-        self._switch_at_end(author_id, max(offset, self.next_offset))
+    def _meet_author(self, batch: EntryBatch) -> None:
+        """Rewind unless the skipped batches can't change what this one means."""
+        author = batch.author
+        if author.step in self._latest:
+            is_clear = not batch.first
+        elif batch.first:
+            is_clear = author.is_first or not author.step
+        else:
+            is_clear = author.is_first and bool(batch.entries)
+        if batch.is_resent or not is_clear:
+            raise _NeedsEarlierBatches
+        self._counts[author.id] = batch.first
 
     def _switch_at_end(self, author_id: str, offset: int) -> None:
-        latest = self._authors.get(("", 0))
-        if latest is not None and latest.id != author_id:
-            self._authors["", 0] = Author(author_id)
-            self._begin_again(offset, "", self._values.get(author_id, []))
+        if self._latest.get("", author_id) == author_id:
+            return
+        if self._has_skipped:
+            raise _NeedsEarlierBatches
+        if self._counts[self._latest[""]] or self._counts.get(author_id):
+            self._begin_again(offset, "", author_id, [])
+        self._latest[""] = author_id
+        self._counts.setdefault(author_id, 0)
 
-    def _begin_again(self, offset: int, step: str, values: list[Entry]) -> None:
+    def _begin_again(self, offset: int, step: str, author_id: str, new: list[Entry]) -> None:
+        if self._has_read(offset):
+            return
+        values = self._earlier_values(author_id, offset) + new
+        if self._restarts and not step:  # the mark also makes the reader drop these
+            if not self._keeps_code:
+                self._keeps_code = True
+                raise _NeedsEarlierBatches
+            values = self._earlier_code + values
         self._offer(Placed(_first_position(offset), step, None))
         self._place(offset, step, values, 0)
 
-    def _place(self, offset: int, step: str, values: list[Entry], start: int) -> None:
-        for index in range(start, len(values)):
-            self._offer(Placed(_first_position(offset) + 1 + index, step, values[index]))
+    def _earlier_values(self, author_id: str, offset: int) -> list[Entry]:
+        """Return what an author has emitted so far, if the reader needs that at `offset`."""
+        if not self._counts.get(author_id) or self._has_read(offset):
+            return []
+        if author_id not in self._values:
+            self._kept_authors.add(author_id)
+            raise _NeedsEarlierBatches
+        return self._values[author_id]
+
+    def _has_read(self, offset: int) -> bool:
+        return offset < self._after // POSITIONS_PER_MESSAGE
+
+    def _place(self, offset: int, step: str, values: list[Entry], first: int) -> None:
+        if not self._has_read(offset):
+            for position, entry in enumerate(values, _first_position(offset) + 1 + first):
+                self._offer(Placed(position, step, entry))
 
     def _offer(self, placed: Placed) -> None:
         if placed.position > self._after:
+            self._after = placed.position
             self.unread.append(placed)
 
 

@@ -1,131 +1,42 @@
 """Follows a record in the result stream, until its call has ended.
 
 A watch delivers the entries and the states, but each key at its own pace. So once the states show
-an end, one look-up fetches the entries that may still be on their way.
+an end, one look-up fetches the entries that may still be on their way. A reader that is behind the
+watch looks up one page at a time, so its memory doesn't depend on the size of the record.
 """
 
 from __future__ import annotations
 
 import builtins
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
+from leveret.client.blocking.interruptible import InterruptibleFuture
 from leveret.client.loops import current_loop
 from leveret.task_protocol import entries
 from leveret.task_protocol.entries import EntryBatch
 from leveret.task_protocol.histories.names import progress_key
-from leveret.task_protocol.result_reader import Report, ResultReader
+from leveret.task_protocol.result_reader import Report
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.deadlines import REQUESTS_MIN_S, Deadline, is_outage
 from leveret.tasks.support.async_bridge import await_future
 
-from .output import End
+from .output import End, unstored_failure
 from .output_order import OutputOrder, Placed
-from .records import batch_in, no_records_error, read_messages
+from .output_watch import LAST_MESSAGES, CallState, WatchedKey
+from .records import read_messages, read_page
 from .store import KEY_ARGUMENT, is_valid_key
 
 if TYPE_CHECKING:
-    from leveret.client.core.message import BaseMessage
     from leveret.tasks.protocol.operations import OperationChannel
     from leveret.tasks.transport.endpoint import Endpoint
 
 RETRY_DELAY_S: Final = 0.5
-
-
-class CallState:
-    """The state of a call, according to the messages of its key."""
-
-    def __init__(self) -> None:
-        self._reader: ResultReader[BaseMessage] = ResultReader(keeps_history=False)
-        self.call_offset = 0
-        """Where the first state of the latest call with this ID is stored."""
-
-    def add(self, message: BaseMessage) -> None:
-        """Read the next message."""
-        number = self.call_number
-        if message.body:
-            self._reader.add(message, Report.from_headers(message.headers))
-        if self.call_number != number:
-            self.call_offset = message.offset or 0
-
-    @property
-    def report(self) -> Report | None:
-        """The state, if there is one."""
-        return self._reader.current
-
-    @property
-    def message(self) -> BaseMessage | None:
-        """The message with that state."""
-        return self._reader.records[-1] if self._reader.records else None
-
-    @property
-    def offset(self) -> int:
-        """Where that message is stored, or 0."""
-        return 0 if self.message is None else self.message.offset or 0
-
-    @property
-    def call_number(self) -> int:
-        """The number of the latest call with this ID."""
-        return 0 if self.report is None else self.report.call_number
-
-
-class WatchedKey:
-    """Keeps a key's batches or its state, for all readers of one output in this process."""
-
-    def __init__(self, _key: str) -> None:
-        self.batches: list[EntryBatch] = []
-        self.state = CallState()
-        self.is_loaded = False
-        self.deletion_count = 0
-        self.error: BaseException | None = None
-        self._lock = interruptible_lock()
-        self._wakeups: dict[object, Future[None]] = {}
-
-    def wake(self, reader: object, wakeup: Future[None]) -> None:
-        """Complete a future at the next change."""
-        with self._lock:
-            self._wakeups[reader] = wakeup
-
-    def leave(self, reader: object) -> None:
-        """Undo `wake`."""
-        with self._lock:
-            self._wakeups.pop(reader, None)
-
-    def on_messages(self, messages: Sequence[BaseMessage]) -> None:
-        for message in messages:
-            if message.is_tombstone:
-                self.deletion_count += 1
-                self.batches = []
-                self.state = CallState()
-            elif (batch := batch_in(message)) is not None:
-                self.batches.append(batch)
-            else:
-                self.state.add(message)
-        self.is_loaded = True
-        self._wake_readers()
-
-    def on_no_stream(self) -> None:
-        self.on_error(no_records_error())
-
-    def on_error(self, error: BaseException) -> None:
-        self.error = error
-        self._wake_readers()
-
-    def close(self) -> None:
-        """Do nothing, because each reader leaves by itself."""
-
-    def _wake_readers(self) -> None:
-        with self._lock:
-            wakeups = list(self._wakeups.values())
-            self._wakeups.clear()
-        for wakeup in wakeups:
-            if not wakeup.done():  # the reader's other key may have woken it
-                wakeup.set_result(None)
 
 
 class RecordSource:
@@ -134,17 +45,19 @@ class RecordSource:
     id_: the record's ID. If it is empty, `_ask` must find it.
     """
 
+    _first_state = 0
+    """Where the watch of the states begins: at the first one, or with -N at the last N."""
+
     def __init__(self, app: Endpoint, id_: str, after: int) -> None:
         self._app = app
         self._id = id_
-        self._after = after
         self._order = OutputOrder(after)
         self._keys: list[WatchedKey] = []
         """Once they are watched, the key with the states and the one with the entries."""
         self._stops: list[Callable[[], None]] = []
         self._deletion_count = 0
-        self._taken_count = 0
-        self._has_ended = False
+        self._is_behind = False
+        self._end: End | None = None
         self._silence_s = threading.TIMEOUT_MAX
 
     # For subclasses
@@ -154,19 +67,44 @@ class RecordSource:
         raise NotImplementedError
 
     async def _ask(self, channel: OperationChannel) -> None:
-        """Find out from the broker. If it has ended, read the rest, and set `_has_ended`."""
+        """Find out from the broker. If it has ended, read the rest, and set `_end`."""
         raise NotImplementedError
 
     def _on_silence(self) -> None:
         """Handle a wait in which nothing has arrived."""
 
-    def _add(self, batch: EntryBatch) -> None:
-        self._order.add(batch)
+    def _is_wanted(self, _batch: EntryBatch) -> bool:
+        return True
 
-    async def _read_rest(self, channel: OperationChannel) -> list[EntryBatch]:
-        key = entries.record_key(self._id)
-        arguments = {KEY_ARGUMENT: key, "x-stream-offset": self._order.next_offset}
-        return list(filter(None, map(batch_in, await read_messages(channel, arguments))))
+    def _add_all(self, batches: Iterable[EntryBatch]) -> bool:
+        """Return False if the reader has rewound, so that these weren't its next batches."""
+        for batch in batches:
+            if not self._is_wanted(batch):
+                self._order.skip_to(batch.offset + 1)
+            elif not self._order.add(batch):
+                return False
+        return True
+
+    async def _read_on(self, channel: OperationChannel) -> bool:
+        """Read the next page, and return whether that was all."""
+        order = self._order
+        known_offset = self._keys[1].complete_from if self._keys else 0
+        # If the last batch is still there, nothing after it has expired.
+        last = order.newest_output if self._is_behind else None
+        offset = order.next_offset if last is None else last.offset
+        batches, is_all = await read_page(channel, self._id, offset, order.next_offset)
+        if last is not None and not (batches and batches[0].offset == last.offset):
+            order.has_gap = True
+        if not (self._add_all(batches) and is_all):
+            return False
+        order.skip_to(known_offset)
+        return order.catch_up()
+
+    async def _look_up(self, channel: OperationChannel) -> None:
+        if self._is_behind:
+            await self._read_on(channel)
+        else:
+            await self._ask(channel)
 
     # For the follower
 
@@ -208,14 +146,14 @@ class RecordSource:
 
     def _ask_blocking(self) -> None:
         try:
-            self._app._transports.for_thread().run_operation(self._ask)
+            self._app._transports.for_thread().run_operation(self._look_up)
         except OperationalError:
             self._check_outage()
             threading.Event().wait(RETRY_DELAY_S)
 
     async def _ask_async(self) -> None:
         try:
-            await self._app._transports.for_loop().run_check_async(self._ask)
+            await self._app._transports.for_loop().run_check_async(self._look_up)
         except OperationalError:
             self._check_outage()
             await current_loop().sleep(RETRY_DELAY_S)
@@ -226,13 +164,13 @@ class RecordSource:
             raise  # noqa: PLE0704 - called by a handler
 
     def _take(self, *, blocks: bool) -> Placed | End | Future[None] | None:
-        """Return the next item, a future after which to try again, or None to call `_ask`."""
+        """Return the next item, a future after which to try again, or None for a look-up."""
         if self._order.unread:
             return self._order.unread.popleft()
         if self._order.has_gap:
             raise self._deleted_error()
-        if self._has_ended:
-            return End()
+        if self._end is not None:
+            return self._end
         if not self._id:
             return None
         if not self._keys:
@@ -249,11 +187,12 @@ class RecordSource:
         self._take_batches()
         if self._order.unread or self._order.has_gap:
             return self._take(blocks=blocks)
-        return None if self._must_ask() else wakeup
+        return None if self._is_behind or self._must_ask() else wakeup
 
     def _watch(self, *, blocks: bool) -> None:
-        for key in self._id, entries.record_key(self._id):
-            watched, stop = self._app._results.watch_key(key, WatchedKey, blocks=blocks)
+        starts = {self._id: self._first_state, entries.record_key(self._id): -LAST_MESSAGES}
+        for key, start in starts.items():
+            watched, stop = self._app._results.watch_key(key, WatchedKey, start, blocks=blocks)
             self._keys.append(watched)
             self._stops.append(stop)
             self._deletion_count += watched.deletion_count
@@ -265,12 +204,9 @@ class RecordSource:
         self._deletion_count = 0
 
     def _take_batches(self) -> None:
-        batches = self._keys[1].batches[self._taken_count :]
-        self._taken_count += len(batches)
-        for batch in batches:
-            self._add(batch)
-        is_deleted = sum(key.deletion_count for key in self._keys) > self._deletion_count
-        if is_deleted or (self._after and self._order.newest is None):
+        batches = self._keys[1].batches_from(self._order.next_offset)
+        self._is_behind = batches is None or not (self._add_all(batches) and self._order.catch_up())
+        if sum(key.deletion_count for key in self._keys) > self._deletion_count:
             self._order.has_gap = True
 
     def _deleted_error(self) -> LookupError:
@@ -282,10 +218,16 @@ class RecordSource:
 
 
 class CallOutput(RecordSource):
-    """The source of a call's output."""
+    """The source of a call's output.
 
-    def __init__(self, app: Endpoint, task_id: str, after: int) -> None:
+    to_end: gets the call's last state, unless that is a success.
+    """
+
+    def __init__(
+        self, app: Endpoint, task_id: str, after: int, to_end: Callable[[TaskMeta | None], End]
+    ) -> None:
         super().__init__(app, task_id, after)
+        self._to_end = to_end
         # An outbox may hold a later call with this ID, which the broker doesn't know yet.
         self._call_number = app._results.cache.meta(task_id).call_number
         self._call_offset = 0
@@ -303,12 +245,13 @@ class CallOutput(RecordSource):
             self._call_number = state.call_number
             self._call_offset = state.call_offset
 
-    def _add(self, batch: EntryBatch) -> None:
+    def _is_wanted(self, batch: EntryBatch) -> bool:
         number = batch.author.call_number
         is_earlier = number or not 0 < self._call_offset < batch.offset
-        if not (number < self._call_number and is_earlier):
-            self._call_number = max(self._call_number, number)
-            self._order.add(batch)
+        if number < self._call_number and is_earlier:
+            return False
+        self._call_number = max(self._call_number, number)
+        return True
 
     def _must_ask(self) -> bool:
         state = self._keys[0].state
@@ -319,7 +262,7 @@ class CallOutput(RecordSource):
 
     def _is_over(self, state: CallState) -> bool:
         newest = self._order.newest
-        if newest is not None and newest.kind == entries.CLOSED:
+        if self._closing_batch is not None:
             return True
         end = state.report
         if end is None or not end.is_final or end.call_number < self._call_number:
@@ -336,22 +279,43 @@ class CallOutput(RecordSource):
         state = CallState()
         for message in await read_messages(channel, {KEY_ARGUMENT: self._id}):
             state.add(message)
-        rest = await self._read_rest(channel)
         self._note_call(state)
-        for batch in rest:
-            self._add(batch)
-        is_over = self._is_over(state)
-        if is_over and self._order.newest is None:
+        if not await self._read_on(channel):
+            return
+        if not self._is_over(state):
+            self._disproved = sign
+            self._order.has_gap |= state.report is None  # it has expired this moment
+            return
+        if self._order.newest is None:
             await self._refuse_run(channel)
-        self._disproved = sign
-        self._has_ended = is_over
+        if self._settle_author(state):
+            self._end = self._to_end(self._failure(state))
+
+    def _settle_author(self, state: CallState) -> bool:
+        """Let only the attempt count that has ended the call. Return False after a rewind."""
         end = state.report
-        if not self._has_ended:
-            self._order.has_gap |= end is None  # it has expired this moment
-        elif end is not None and end.state == states.SUCCESS and end.attempt >= 0:
-            assert state.message is not None
-            author_id = str(state.message.headers.get(entries.AUTHOR_HEADER))
-            self._order.end_with(author_id, state.offset)
+        last = self._order.newest_output
+        if end is None or state.message is None or last is None or self._closing_batch:
+            return True
+        # A worker that reports a crash or a revocation doesn't name the attempt's author.
+        is_known = end.attempt > (-1 if end.state == states.SUCCESS else last.author.attempt)
+        author_id = str(state.message.headers.get(entries.AUTHOR_HEADER))
+        return not is_known or self._order.end_with(author_id, state.offset)
+
+    def _failure(self, state: CallState) -> TaskMeta | None:
+        if (closing := self._closing_batch) is not None:
+            return unstored_failure(self._id, closing.state)
+        assert state.report is not None
+        assert state.message is not None
+        if state.report.state == states.SUCCESS:
+            return None
+        decoded = self._app._results.decode_reply(state.message)
+        return decoded or unstored_failure(self._id, state.report.state)
+
+    @property
+    def _closing_batch(self) -> EntryBatch | None:
+        newest = self._order.newest
+        return newest if newest is not None and newest.kind == entries.CLOSED else None
 
     async def _refuse_run(self, channel: OperationChannel) -> None:
         """Raise TypeError if the call has started a run, whose output has another key."""

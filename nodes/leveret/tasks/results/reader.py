@@ -252,13 +252,14 @@ class Results:
             can_read_again = queue is not None and queue.is_stream
             if can_read_again and not self.cache.keep_while_pinned(properties.correlation_id or ""):
                 return
-        if (meta := self._decode_reply(reply)) is not None:
+        if (meta := self.decode_reply(reply)) is not None:
             try:
                 cache.record(meta, headers.get(TIMESTAMP_HEADER))
             except ValueError as error:
                 log.warning("skipped a result, because it cannot be read: %r", error)
 
-    def _decode_reply(self, reply: BaseMessage | OutgoingMessage) -> TaskMeta | None:
+    def decode_reply(self, reply: BaseMessage | OutgoingMessage) -> TaskMeta | None:
+        """Return the state in a worker's message, or None if it has none."""
         accept = serialization.content_types(
             self._app.conf.result_accept_content or self._app.conf.accept_content
         )
@@ -480,10 +481,13 @@ class Results:
         return task, task.close
 
     def watch_key[L: StateListener](
-        self, key: str, listener_type: Callable[[str], L], *, blocks: bool
+        self, key: str, listener_type: Callable[[str], L], start: int, *, blocks: bool
     ) -> tuple[L, Callable[[], None]]:
-        """Pass all messages of a key to a listener, until the returned function is called."""
-        return self._join_watcher(key, listener_type, start=0, blocks=blocks, kind=listener_type)
+        """Pass a key's messages to a listener, until the returned function is called.
+
+        start: the first offset, or -N for the last N messages.
+        """
+        return self._join_watcher(key, listener_type, start, blocks=blocks, kind=listener_type)
 
     def _join_watcher[L: StateListener](
         self,

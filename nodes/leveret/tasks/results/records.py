@@ -9,11 +9,12 @@ from leveret.client.errors import is_transient
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import entries
 from leveret.task_protocol.entries import Entry, EntryBatch, NewEntries
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.tagged import untag
 
-from .store import look_up
+from .store import KEY_ARGUMENT, OFFSET_ARGUMENT, look_up, receive
 
 if TYPE_CHECKING:
     from leveret.client.core.message import BaseMessage
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
 VALUE_BYTES_MAX: Final = 1 << 20
 OUTPUT_BYTES_MAX: Final = 16 << 20
 """The limit for one attempt. It also bounds what waits in a worker while the broker is away."""
+PAGE_BYTES: Final = 8 << 20
+PAGE_PREFETCH: Final = 16
+"""It is small, because what arrives after the end of a page is read again."""
 
 
 def no_records_error() -> ImproperlyConfigured:
@@ -97,6 +101,32 @@ async def read_messages(channel: OperationChannel, arguments: dict[str, Any]) ->
         if is_transient(error):
             raise
         return []
+
+
+async def read_page(
+    channel: OperationChannel, id_: str, offset: int, first_new: int
+) -> tuple[list[EntryBatch], bool]:
+    """Return a record's batches from an offset on, and whether it has no further ones.
+
+    first_new: the offset from which the batches count towards the page's size.
+    """
+    arguments = {KEY_ARGUMENT: entries.record_key(id_), OFFSET_ARGUMENT: offset}
+    try:
+        deliveries = await channel.consume(
+            RESULT_STREAM, prefetch=PAGE_PREFETCH, arguments=arguments
+        )
+    except NotFound as error:
+        if is_transient(error):
+            raise
+        return [], True
+    batches = []
+    size = 0
+    while size < PAGE_BYTES and not (message := await receive(channel, deliveries)).is_end_marker:
+        if (batch := batch_in(message)) is not None:
+            batches.append(batch)
+            size += len(message.header) + len(message.body) if batch.offset >= first_new else 0
+    await channel.cancel(deliveries)
+    return batches, size < PAGE_BYTES
 
 
 async def read_record(

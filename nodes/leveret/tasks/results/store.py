@@ -30,6 +30,7 @@ from .stored import has_expired
 KEY_ARGUMENT: Final = "x-stream-key"
 HEADERS_ARGUMENT: Final = "x-stream-headers"
 NEWEST_ARGUMENT: Final = "x-stream-newest"
+OFFSET_ARGUMENT: Final = "x-stream-offset"
 KEYS_PER_CONSUMER_MAX: Final = 1000
 """The broker's limit."""
 POLLED_STATES_MAX: Final = 8
@@ -167,7 +168,7 @@ async def add_skipped_ends(
         deliveries = await channel.consume(
             RESULT_STREAM, prefetch=RESULT_PREFETCH, arguments=arguments
         )
-        while not (message := await _receive(channel, deliveries)).is_end_marker:
+        while not (message := await receive(channel, deliveries)).is_end_marker:
             key = message.properties.correlation_id or ""
             if (message.offset or 0) < firsts.get(key, 0):
                 ended.add(key)
@@ -206,7 +207,7 @@ async def _look_up(
         arguments={KEY_ARGUMENT: [*keys], NEWEST_ARGUMENT: newest},
     )
     count = 0
-    while not (message := await _receive(channel, deliveries)).is_end_marker:
+    while not (message := await receive(channel, deliveries)).is_end_marker:
         count += 1
         if count == limit:
             stored.is_partial = True
@@ -219,13 +220,14 @@ async def look_up(channel: OperationChannel, arguments: Table) -> list[BaseMessa
     """Return the stored messages of the result stream that match a consumer's arguments."""
     deliveries = await channel.consume(RESULT_STREAM, prefetch=RESULT_PREFETCH, arguments=arguments)
     found = []
-    while not (message := await _receive(channel, deliveries)).is_end_marker:
+    while not (message := await receive(channel, deliveries)).is_end_marker:
         found.append(message)
     await channel.cancel(deliveries)
     return found
 
 
-async def _receive(channel: OperationChannel, deliveries: AnyDeliveries) -> BaseMessage:
+async def receive(channel: OperationChannel, deliveries: AnyDeliveries) -> BaseMessage:
+    """Return a look-up's next message, and acknowledge it."""
     message = await channel.receive(deliveries, READ_TIMEOUT_S)
     if message is None:
         await channel.cancel(deliveries)

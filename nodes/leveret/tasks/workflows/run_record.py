@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -21,19 +21,30 @@ from leveret.task_protocol.histories.records import Leftover
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.lifetimes import keep_header
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks import states
+from leveret.tasks.exceptions import TaskError
 from leveret.tasks.execution.record_writer import RecordPlace, SendEntries
 from leveret.tasks.protocol.batch import OutgoingBatch
+from leveret.tasks.results.output import End
 from leveret.tasks.results.output_sources import RecordSource
+from leveret.tasks.results.output_watch import LAST_MESSAGES
 from leveret.tasks.results.queue import stream_queue
 from leveret.tasks.results.records import batch_in, no_records_error, read_messages
-from leveret.tasks.results.store import HEADERS_ARGUMENT, KEY_ARGUMENT, NEWEST_ARGUMENT
+from leveret.tasks.results.store import (
+    HEADERS_ARGUMENT,
+    KEY_ARGUMENT,
+    NEWEST_ARGUMENT,
+    OFFSET_ARGUMENT,
+)
+from leveret.tasks.support.lru_cache import LRUCache
 
 from . import messages
 from .errors import UnknownRun
 from .following import SILENCE_MAX_S, SILENCE_MIN_S
 from .options import WAIT_MAX_S
 from .progress import CHANGED
-from .state_reader import read_state
+from .state_reader import StoredState, decode_end, read_state
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,6 +56,9 @@ if TYPE_CHECKING:
     from leveret.tasks.transport.async_transport import AsyncTransport
 
     from .address import RunAddress
+
+_stored_counts: Final = LRUCache(10_000)
+"""By record and author, how many values this process has found, and the offset to read on from."""
 
 
 class RunRecord:
@@ -92,22 +106,35 @@ class RunRecord:
             self._has_reminder = True
         await self._send(outgoing)
 
-    async def _store_reminder(self) -> None:
+    async def _exists(self) -> bool:
         newest = {KEY_ARGUMENT: entries.record_key(self._id), NEWEST_ARGUMENT: True}
         with suppress(AccessRefused):
-            if await self._transport.run_operation(partial(read_messages, arguments=newest)):
-                return
+            return bool(
+                await self._transport.run_operation(partial(read_messages, arguments=newest))
+            )
+        return False
+
+    async def _store_reminder(self) -> None:
+        if await self._exists():
+            return
         wakeup = messages.wakeup_message(Leftover(record_id=self._id), self._run, WAIT_MAX_S * 1000)
         await self._transport.send(OutgoingBatch([wakeup]))
+
+    async def replace_output(self, authors: Sequence[Author], state: str = "") -> None:
+        """Make the output of these authors' steps obsolete, by beginning attempts without any."""
+        if authors and (self._has_reminder or await self._exists()):
+            places = map(self.place, authors)
+            await self._send(
+                [one for at in places for one in at.messages(OUTPUT, 0, [], state=state)]
+            )
 
     async def add_output(self, history: History, first: int, values: Sequence[Entry]) -> None:
         """Store those values of the workflow's code that no earlier replay has stored.
 
         first: the number of values that this replay has emitted before.
         """
-        # After an operator's retry or resume, the code may emit other values.
-        id_ = f"code {history.epoch}.{history.reopen_count}"
-        author = Author(id_)
+        author = Author.of_code(history.epoch, history.reopen_count)
+        id_ = author.id
         if id_ not in self._counts:
             self._counts[id_] = await self._count_stored(id_)
         stored_count = max(self._counts[id_], first)
@@ -124,19 +151,25 @@ class RunRecord:
             await self.send(self.place(author).messages(LOG, first, lines))
 
     async def _count_stored(self, author_id: str) -> int:
+        count, offset = _stored_counts.get((self._id, author_id), (0, 0))
         query = entries.record_query(self._id, OUTPUT)
-        query[HEADERS_ARGUMENT] = {entries.AUTHOR_HEADER: author_id}
+        query |= {HEADERS_ARGUMENT: {entries.AUTHOR_HEADER: author_id}, OFFSET_ARGUMENT: offset}
         found = await self._transport.run_operation(partial(read_messages, arguments=query))
-        batches = filter(None, map(batch_in, found))
-        return max((batch.first + len(batch.entries) for batch in batches), default=0)
+        for batch in filter(None, map(batch_in, found)):
+            count = max(count, batch.first + len(batch.entries))
+            _stored_counts[self._id, author_id] = count, batch.offset + 1
+        return count
 
 
 class RunOutput(RecordSource):
     """The source of a run's output. Like `RunStates`, it asks the broker after a silence."""
 
+    _first_state = -LAST_MESSAGES
+
     def __init__(self, app: App, address: RunAddress, after: int) -> None:
         super().__init__(app, "", after)
         self._address = address
+        self._tasks_app = app
         self._silence_s = SILENCE_MIN_S
         self._is_due = False
         self._report_offset: int | None = None
@@ -178,7 +211,19 @@ class RunOutput(RecordSource):
         if not id_:  # its start is on its way
             await channel.sleep(SILENCE_MIN_S)
         elif stored.status in run_states.ENDED_STATES:
-            for batch in await self._read_rest(channel):
-                self._add(batch)
-            self._has_ended = True
+            self._is_due = True
+            if await self._read_on(channel):
+                self._end = await self._read_end(channel, stored)
+            return
         self._is_due = False
+
+    async def _read_end(self, channel: OperationChannel, stored: StoredState) -> End | None:
+        """Return None if an operator has continued the run this moment."""
+        if stored.status == run_states.SUCCESS:
+            return End()
+        failed = await read_state(self._address.queue, channel, with_end=True)
+        if failed is None or (failed.status, failed.start_id) != (stored.status, stored.start_id):
+            return None
+        unreadable = TaskError("the run hasn't succeeded. Call result() to get its exception")
+        end = decode_end(failed, self._app.conf) or TaskMeta("", states.FAILURE, unreadable)
+        return self._tasks_app.AsyncResult(stored.start_id)._output_end(end)

@@ -236,8 +236,10 @@ class TaskFinalizer:
             on_success(request, call.task, result)
         if request.direct_reply_to is not None and final and self._may_reply(call, result):
             await self._direct_replies.reply_and_await_store_time(request, final[0])
+        has_succeeded = result.state == states.SUCCESS
+        last_entries = call.record.success_messages() if call.record and has_succeeded else []
         try:
-            await self.publisher.send(call, OutgoingBatch(final))
+            await self.publisher.send(call, OutgoingBatch([*final, *last_entries]))
         except MessageTooLarge as error:
             # A call never gets two kinds of follow-ups, and those that have gone on can't fail.
             call.owes_follow_ups = is_plain_success(request, result)
@@ -261,14 +263,15 @@ class TaskFinalizer:
         if stored or record.author.step or not has_ended:
             return
         if not (number := record.author.call_number):
-            await record.mark_end()
+            await record.mark_end(result.state)
             return
         # The next call with this ID hides the record only if it finds a state.
         conf = self._app.conf
         headers = {NO_END_HEADER: True, **keep_header(conf.result_expires)}
         meta = TaskMeta(id_, call_number=number)
         await record.mark_end(
-            state_message(meta, RESULT_STREAM, id_, conf.result_serializer, run_headers=headers)
+            result.state,
+            state_message(meta, RESULT_STREAM, id_, conf.result_serializer, run_headers=headers),
         )
 
     async def _leave_retry_to_queue(
