@@ -8,9 +8,9 @@ from leveret.client import Properties, connect
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, chain, chord, group
 from leveret.tasks.beat import configured_entries
+from leveret.tasks.config.call_options import validate_options
 from leveret.tasks.config.settings import canonical_name
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
-from leveret.tasks.sending.options import validate_options
 from leveret.tasks.sending.signature import signature
 from leveret.tasks.support.async_bridge import await_future
 from leveret.tasks.worker import Worker

@@ -463,5 +463,5 @@ def test_a_workflow_refuses_a_unique_key(app):
     async def tour(flow): ...
 
     app.conf.result_backend = None
-    with pytest.raises(ImproperlyConfigured, match="unique_key"):
+    with pytest.raises(TypeError, match="unique_key"):
         app.signature("tour").apply_async(unique_key=1)

@@ -20,6 +20,7 @@ from leveret.extensions.periodic_tasks import ManagePeriodicTask, PeriodicTaskRe
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import SCHEDULE_QUEUE_PREFIX
+from leveret.tasks.config.call_options import Way
 from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import accepted
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
@@ -31,6 +32,7 @@ from leveret.tasks.schedules import as_schedule, to_wire
 from leveret.tasks.sending.checks import check_call
 from leveret.tasks.sending.destinations import destination_for
 from leveret.tasks.sending.message_builder import build_message
+from leveret.tasks.sending.option_checks import check_options
 from leveret.tasks.sending.signature import Signature
 
 if TYPE_CHECKING:
@@ -142,6 +144,7 @@ class DynamicSchedule:
         parsed_schedule = as_schedule(schedule, app_timezone(self._app.conf))
         # These calls only check the schedule and the signature.
         parsed_schedule.next_after(clock.now())
+        check_options(self._app, sig, way=Way.PERIODIC)
         build_message(self._app, sig.clone(task_id=new_id()), ())
         check_call(self._app, sig)
         try:

@@ -24,6 +24,7 @@ from typing import (
 
 from leveret.task_protocol.ids import id_text
 from leveret.tasks.config import dialects
+from leveret.tasks.config.call_options import Way, check_time_limits
 from leveret.tasks.config.limits import read_shared_limits
 from leveret.tasks.config.task_options import warn_about_options
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -38,7 +39,7 @@ from leveret.tasks.sending.checks import check_call, round_trip_arguments
 from leveret.tasks.sending.destinations import current_destination
 from leveret.tasks.sending.labels import current_labels, inherit_labels
 from leveret.tasks.sending.message_groups import check_task_limits
-from leveret.tasks.sending.options import check_time_limits
+from leveret.tasks.sending.option_checks import check_options
 from leveret.tasks.sending.outbox.on_commit import send_on_commit
 from leveret.tasks.sending.signature import Signature, with_text_ids
 from leveret.tasks.support.async_bridge import run_in_thread
@@ -268,6 +269,8 @@ class Task(RunnableTask[P, R, T]):
 
         With `throw`, the first exception is raised instead, even a `Retry`.
         """
+        if options:
+            check_options(self.app, self.signature(), options)
         options.update(link=link, link_error=link_error, task_id=task_id, retries=retries)
         propagates = self.app.conf.task_eager_propagates if throw is None else throw
         call = tuple(args or ()), dict(kwargs or {})
@@ -385,6 +388,8 @@ class Task(RunnableTask[P, R, T]):
             )
         if isinstance(sig, chain) and not sig.tasks:
             raise ImproperlyConfigured("Cannot replace with an empty chain")
+        has_same_id = sig.id == self.request.id
+        check_options(self.app, sig, {"task_id": None} if has_same_id else {}, Way.REPLACEMENT)
         if ends_in_group(sig):
             sig = sig | Signature("celery.accumulate", (), {"index": 0}, app=self._app)
         check_call(self.app, inherit_labels(sig, current_labels()))  # these count for the limit
@@ -406,6 +411,7 @@ class Task(RunnableTask[P, R, T]):
         """
         if not self.request.chord:
             raise ValueError("Current task is not member of any chord")
+        check_options(self.app, sig, way=Way.MEMBER)
         sig = sig.clone()  # the program may use it again
         self.request.added_to_chord.append(sig)
         return cast("AnyResult", sig.freeze())

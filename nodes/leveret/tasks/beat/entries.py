@@ -7,9 +7,12 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
+from leveret.tasks.config.call_options import Way, options_for
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.times import check_time, check_time_options
 from leveret.tasks.schedules import BaseSchedule, as_schedule, maybe_schedule
+from leveret.tasks.sending.option_checks import check_options
+from leveret.tasks.sending.signature import Signature
 
 if TYPE_CHECKING:
     from leveret.tasks.app import App
@@ -34,11 +37,25 @@ class PeriodicEntry:
     is_paused: bool = False
 
 
+def _check_entry_options(app: App, name: str, definition: Mapping[str, Any]) -> None:
+    misplaced = definition.keys() & options_for(Way.PERIODIC)
+    if misplaced and not app.routes.dialect.accepts_any_option:
+        raise ImproperlyConfigured(
+            f"the entry {name!r} of beat_schedule has the key {min(misplaced)!r}, which is an "
+            "option of its calls. Move it into the entry's 'options'"
+        )
+    options = definition.get("options") or {}
+    check_time_options(options)
+    call = Signature(definition["task"], kwargs=definition.get("kwargs"), options=options)
+    check_options(app, call, way=Way.PERIODIC)
+
+
 def configured_entries(app: App) -> list[PeriodicEntry]:
     """Return an app's periodic tasks from `beat_schedule` and `add_periodic_task`.
 
     Raises:
         ImproperlyConfigured: an entry has no task, or no schedule.
+        TypeError: an option is unknown, or wouldn't apply.
         ValueError: a time has no zone.
     """
     entries = []
@@ -57,7 +74,7 @@ def configured_entries(app: App) -> list[PeriodicEntry]:
                 f"the entry {name!r} of beat_schedule needs the key {missing[0]!r}"
             )
         check_time("last_run_at", definition.get("last_run_at"))
-        check_time_options(definition.get("options") or {})
+        _check_entry_options(app, str(name), definition)
         entries.append(
             PeriodicEntry(
                 str(name),

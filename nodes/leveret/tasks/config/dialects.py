@@ -31,6 +31,7 @@ class Dialect:
     inherits_priority_as_default: bool
 
     # Tasks and retries
+    accepts_any_option: bool
     keeps_plain_data: bool
     sends_json_types: bool
     reads_naive_times_as_utc: bool
@@ -44,6 +45,7 @@ class Dialect:
     countdown_overrides_eta: bool
     retry_limit_stops_autoretry: bool
     retry_drops_death_headers: bool
+    retry_forgets_encoding: bool
 
     # Imports
     forced_discovery_defers_includes: bool

@@ -12,6 +12,7 @@ from functools import lru_cache
 from numbers import Number
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, get_args
 
+from .call_options import Way, options_for
 from .limits import shared_limits
 
 if TYPE_CHECKING:
@@ -222,6 +223,7 @@ _OTHER_NAMES: Final = {
     "store_results": "ignore_result",
 }
 """The names of our options in the settings, and in libraries such as Dramatiq, RQ and Huey."""
+_CALL_ONLY_OPTIONS: Final = options_for(Way.CALL) - TASK_OPTIONS.keys() - _OTHER_NAMES.keys()
 
 
 def resolve_option(task: object, name: str, conf: Configuration) -> Any:
@@ -250,6 +252,8 @@ def warn_about_options(task_name: str, options: Mapping[str, object], base: type
             check = TASK_OPTIONS[name].check
             if check is not None and value is not None and not check.accepts(value):
                 _warn_once(task_name, name, f"should be {check.description}, not {value!r:.80}")
+        elif name in _CALL_ONLY_OPTIONS and not _is_custom(name, value, base):
+            _warn_once(task_name, name, "belongs to a call, so pass it to apply_async")
         elif (meant := _suggest_option(name)) and not _is_custom(name, value, base):
             _warn_once(
                 task_name,

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from leveret.tasks.config.limits import limits_of
 from leveret.tasks.exceptions import ChordError
 from leveret.tasks.sending.canvas import chord, group
+from leveret.tasks.sending.maps import needs_own_messages
 from leveret.tasks.sending.planner import MULTI_PART_HEADER
 from leveret.tasks.sending.shared_body import REFERENCE_OPTION, RESUME_TASK
 
@@ -36,14 +36,10 @@ def _starmap(self: Any, task: Any, it: Iterable[Sequence[Any]]) -> list[Any]:
     calls = [(*values, *task["args"]) for values in it]
     kwargs = task["kwargs"]
     is_in_worker = not (self.request.is_eager or self.request.called_directly)
-    if calls and is_in_worker and _needs_own_messages(run):
-        self.replace(group([run.si(*args, **kwargs) for args in calls], app=self.app))
+    if calls and is_in_worker and needs_own_messages(self.app, run, task, calls):
+        members = [run.si(*args, **kwargs) for args in calls]
+        self.replace(group(members, app=self.app, **task["options"]))
     return [call_blocking(run, *args, **kwargs) for args in calls]
-
-
-def _needs_own_messages(task: RunnableTask[..., Any, Any]) -> bool:
-    """Return whether a task has an option that a call of its function alone would escape."""
-    return bool(task.unique or task.ordered_by or limits_of(task))
 
 
 def _accumulate(_self: Any, *args: Any, index: int | None = None) -> Any:

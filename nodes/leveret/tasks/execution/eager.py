@@ -22,6 +22,7 @@ from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.labels import labels_in, with_labels
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
+from leveret.tasks.config.call_options import END_OPTIONS, GROUP_ONLY_OPTIONS
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.config.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ChordError
@@ -31,7 +32,6 @@ from leveret.tasks.results.base import root_result
 from leveret.tasks.results.handles import AnyResult, EagerResult, GroupResult
 from leveret.tasks.results.records import refuse_output
 from leveret.tasks.sending.canvas import (
-    GROUP_ONLY_OPTIONS,
     add_end_options,
     add_options,
     chain,
@@ -47,6 +47,7 @@ from leveret.tasks.sending.canvas import (
 from leveret.tasks.sending.checks import round_trip_arguments
 from leveret.tasks.sending.demands import check_costs
 from leveret.tasks.sending.labels import LABELS_OPTION, current_labels, inherit_labels, own_labels
+from leveret.tasks.sending.planner import body_options
 from leveret.tasks.sending.signature import Signature, as_list, maybe_signature
 from leveret.tasks.support import gevent_loop, shared_loop
 from leveret.tasks.support.current import current_call
@@ -137,8 +138,10 @@ def _apply_chord(
     task: chord, args: Sequence[Any], kwargs: Mapping[str, Any] | None
 ) -> AnyResult | None:
     labels = own_labels(task.options)
-    parts = _apply_group(task.tasks, {LABELS_OPTION: labels}, args, kwargs)
-    body = add_end_options(task.body.clone(), task.options)
+    _, for_header = split_options(task.options, END_OPTIONS | {"link_error"})
+    parts = _apply_group(task.tasks, for_header, args, kwargs)
+    for_body, _ = split_options(task.options, body_options(task.app))
+    body = add_end_options(task.body.clone(), for_body)
     failed = _first_failure(parts)
     if failed is None:
         result = apply(body, (parts.get(),))

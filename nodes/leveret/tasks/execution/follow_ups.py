@@ -17,6 +17,7 @@ from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.labels import labels_in
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
 from leveret.tasks import signals
+from leveret.tasks.config.call_options import PROPERTY_OPTIONS, parse_delivery_mode
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.execution import hook_thread
@@ -303,15 +304,31 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
             batch.messages.append(one._replace(exchange="", queue=None) if is_direct else one)
     # An override that takes a lock sends nothing, because this very call holds the lock.
     if not (captured.messages or app.has_own_send_task):
+        form = _form_of_retry(app, request, retry)
         properties, body = message.encode(
             retry_request,
-            serializer=options.get("serializer") or resolve_option(task, "serializer", app.conf),
-            compression=options.get("compression") or resolve_option(task, "compression", app.conf),
+            serializer=form.get("serializer") or resolve_option(task, "serializer", app.conf),
+            compression=form.get("compression") or resolve_option(task, "compression", app.conf),
+            delivery_mode=parse_delivery_mode(form.get("delivery_mode") or "persistent"),
             now=clock.now(),
+            extra_properties={name: form[name] for name in PROPERTY_OPTIONS if name in form},
         )
         route = app.routes.route(options)
         outgoing = OutgoingMessage(route.exchange, route.routing_key, properties, body, route.queue)
         batch.messages.append(apply_before_publish(retry_request, outgoing))
+
+
+def _form_of_retry(app: App, request: Request, retry: Retry) -> dict[str, Any]:
+    """Return the options for encoding a retry: its own, or else those that its call came with."""
+    form: dict[str, Any] = {}
+    came = request.message_properties
+    if came is not None and not app.routes.dialect.retry_forgets_encoding:
+        form["compression"] = (came.headers or {}).get("compression")
+        form["delivery_mode"] = came.delivery_mode
+        # New arguments may need the task's own serializer, which a caller by name doesn't know.
+        if not (retry.has_new_data and came.content_type == "application/json"):
+            form["serializer"] = came.content_type
+    return form | {name: value for name, value in retry.options.items() if value is not None}
 
 
 def _set_last_id(sig: Signature, id_: str) -> None:

@@ -30,6 +30,7 @@ from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.labels import labels_in, with_labels
 from leveret.tasks import signals, states
 from leveret.tasks.config import dialects
+from leveret.tasks.config.call_options import Way
 from leveret.tasks.config.task_options import TaskOptions, resolve_option
 from leveret.tasks.exceptions import (
     MaxRetriesExceededError,
@@ -46,6 +47,7 @@ from leveret.tasks.protocol.tagged import unconverted
 from leveret.tasks.protocol.times import check_time, check_time_options
 from leveret.tasks.results.records import encode_value, no_records_error
 from leveret.tasks.sending.labels import current_labels, own_labels
+from leveret.tasks.sending.option_checks import check_task_options
 from leveret.tasks.support.current import current_call
 from leveret.tasks.support.introspection import signature_of
 from leveret.tasks.support.shared_loop import running_loop
@@ -349,6 +351,8 @@ class RunnableTask(TaskOptions, Generic[P, R, T]):  # noqa: UP046 - shared defau
         if isinstance(exc, Snooze):  # an `except Exception` has caught it
             raise exc
         request = self.request
+        if options and not request.called_directly:
+            check_task_options(cast("Any", self).app, self.name, options, Way.RETRY)
         limit = self.max_retries if max_retries is None else max_retries
         if request.called_directly:
             # A direct call has no message to send again.

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Final
+from typing import Any
 
 from leveret.client.time_zones import check_zone
 from leveret.tasks.config import dialects
-
-TIME_OPTIONS: Final = ("eta", "expires", "countdown")
+from leveret.tasks.config.call_options import TIME_OPTIONS
 
 
 def check_time(name: str, value: object) -> None:

@@ -5,11 +5,16 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
+from leveret.tasks.config.call_options import (
+    CONNECTION_OPTIONS,
+    TASK_ATTRIBUTE_OPTIONS,
+    reject_misspelled,
+    validate_options,
+)
 from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.results.handles import GroupResult
 from leveret.tasks.support.current import current_call
 from leveret.tasks.transport.given_connections import (
-    CONNECTION_OPTIONS,
     require_own_broker,
     without_connection,
 )
@@ -17,7 +22,6 @@ from leveret.tasks.transport.given_connections import (
 from .canvas import add_options, chunks
 from .checks import check_call
 from .labels import inherit_labels
-from .options import TASK_ATTRIBUTE_OPTIONS, reject_misspelled, validate_options
 from .own_ids import note_call_time, number_calls
 from .plan import Plan
 from .planner import (
@@ -65,6 +69,7 @@ def plan_call(
         destination.starts_calls and (may_have_own_id or has_callbacks) and app.has_results
     )
     parent = destination.parent()
+    own_options = call.options  # freezing a chain replaces them
     batch = OutgoingBatch()
     result: AnyResult | None
     if call.is_through and call.subtask_type is None:  # its overridden methods have run
@@ -77,8 +82,8 @@ def plan_call(
             call.take(args, kwargs)
         check_call(app, call)
         if parent is not None:
-            add_options(call, inherited_options(app, parent, call.options))
-            record_child(result, options)
+            add_options(call, inherited_options(app, parent))
+            record_child(result, own_options)
         add_message(batch, call, app, ())
     elif (result := (yield from freeze_incrementally(call, app, reply_to))) is not None:
         check_call(app, call)
@@ -86,9 +91,9 @@ def plan_call(
             batch.own_ids = number_calls(app, call)
         if has_callbacks or call.subtask_type is not None:
             note_call_time(app, call)
-        inherited = {} if parent is None else inherited_options(app, parent, call.options)
+        inherited = {} if parent is None else inherited_options(app, parent)
         if parent is not None:
-            record_child(result, options)
+            record_child(result, own_options)
         yield from plan_messages_incrementally(batch, call, app, args, kwargs, inherited)
         if isinstance(result, GroupResult) and len(result) == 1:
             # If a group's only member ends in a group, return that inner group's result.
@@ -106,14 +111,12 @@ def check_call_options(app: App, options: Mapping[str, Any]) -> dict[str, Any]:
     return validate_options(reject_misspelled(options))
 
 
-def inherited_options(app: App, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:
+def inherited_options(app: App, parent: Request) -> dict[str, Any]:
     """Return the options that a child task inherits from its parent."""
     inherited: dict[str, Any] = {"root_id": parent.root_id, "parent_id": parent.id}
-    if not app.conf.task_inherit_parent_priority:
-        return inherited
-    if app.routes.dialect.inherits_priority_as_default:  # the task's and its route's come first
-        return {**inherited, "parent_priority": parent.priority}
-    return {**inherited, "priority": options.get("priority", parent.priority)}
+    if app.conf.task_inherit_parent_priority:
+        inherited["parent_priority"] = parent.priority  # a call's own priority comes first
+    return inherited
 
 
 def record_child(result: AnyResult, options: Mapping[str, Any]) -> None:

@@ -1,6 +1,6 @@
 """Composite signatures: chains, groups and chords.
 
-`calls.planner` turns them into messages. Options that concern the end of a composite signature
+`planner` turns them into messages. Options that concern the end of a composite signature
 (callbacks, chord membership) apply to its last task. The other options apply to its first tasks.
 """
 
@@ -13,6 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol import stored
 from leveret.task_protocol.labels import check_labels
+from leveret.tasks.config.call_options import (
+    END_OPTIONS,
+    EVERY_STEP_OPTIONS,
+    GROUP_ONLY_OPTIONS,
+    PLUMBING_OPTIONS,
+)
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 from .labels import LABELS_OPTION, inherit_labels, own_labels
@@ -45,12 +51,11 @@ __all__ = [
     "xstarmap",
 ]
 
-LAST_STEP_OPTIONS: Final = frozenset({"link", "chord", "group_id", "group_index"})
-EVERY_STEP_OPTIONS: Final = frozenset(
-    {"link_error", "reply_to", "root_id", "ignore_result", "replaced_task_nesting", LABELS_OPTION}
-)
-GROUP_ONLY_OPTIONS: Final = frozenset({"task_id", "group_id"})
-"""Options that a nested group's members don't inherit when the group is flattened."""
+_CHORD_POSITION: Final = frozenset({"chord", "group_index"})
+"""The options that make a signature a part of a chord's header."""
+
+_LINEAGE: Final = EVERY_STEP_OPTIONS & PLUMBING_OPTIONS
+"""The options that all later tasks of a call need, too."""
 
 
 def split_options(
@@ -176,7 +181,7 @@ class chain(_CompositeSignature):  # noqa: N801 - Celery's name
         if not self:  # `__new__` may have initialized it already
             steps = _to_signatures(tasks)
             app = app or _find_app(steps)
-            super().__init__("celery.chain", (), {"tasks": steps}, options, app=app)
+            super().__init__("celery.chain", (), {"tasks": steps}, app=app, **options)
 
     @classmethod
     def of(cls, tasks: Iterable[Signature]) -> Signature:
@@ -207,7 +212,7 @@ class chain(_CompositeSignature):  # noqa: N801 - Celery's name
     @property
     def _is_unchanged_join(self) -> bool:
         """Whether `|` has made this chain, and its steps are still complete and normalized."""
-        return self._shared_count is not None and not (self.options or self.args)
+        return self._shared_count is not None and not (self.options or self.args or self.immutable)
 
     def __or__(self, other: object) -> Signature:  # type: ignore[override]  # no dictionary
         if not isinstance(other, Signature):
@@ -237,6 +242,8 @@ class chain(_CompositeSignature):  # noqa: N801 - Celery's name
             for callback in to_signatures(as_list(self.options.get("link"))):
                 steps[-1].link(callback)  # as an option, it would move to the end of a longer chord
             steps[0].take(self.args, None)
+            if self.immutable:
+                steps[0].set_immutable(True)
         return steps
 
     def read_inner(self) -> None:
@@ -270,8 +277,10 @@ class group(_CompositeSignature):  # noqa: N801 - Celery's name
 
     def __init__(self, *tasks: Any, app: App | None = None, **options: Any) -> None:
         if len(tasks) == 1 and isinstance(tasks[0], group):
-            tasks = (tasks[0].tasks,)
+            tasks = (_members_of(tasks[0]),)
         members = _to_signatures(tasks)
+        if options.pop("immutable", False):
+            members = [one.clone().set(immutable=True) for one in members]
         super().__init__(
             "celery.group", (), {"tasks": members}, options, app=app or _find_app(members)
         )
@@ -387,9 +396,8 @@ class chord(_CompositeSignature):  # noqa: N801 - Celery's name
     ) -> None:
         is_lazy = isinstance(header, Iterator)
         if isinstance(header, group | chain):
-            members = header.tasks
+            members = _members_of(header)
             if labels := own_labels(header.options):
-                members = [inherit_labels(one.clone(), labels) for one in members]
                 options[LABELS_OPTION] = labels | own_labels(options)
         else:
             members = [] if is_lazy else [one.clone() for one in _to_signatures((header,))]
@@ -397,7 +405,8 @@ class chord(_CompositeSignature):  # noqa: N801 - Celery's name
         task_kwargs = {"kwargs": {}, **(kwargs or {}), "header": members, "body": body}
         bodies = [] if body is None else [body]
         app = app or _find_app([*members, *bodies])
-        super().__init__(task, args, task_kwargs, options, app=app)
+        is_immutable = bool(options.pop("immutable", False))
+        super().__init__(task, args, task_kwargs, options, immutable=is_immutable, app=app)
         if is_lazy:
             self._lazy_header = header
             self.__class__ = _LazyChord
@@ -430,7 +439,10 @@ class chord(_CompositeSignature):  # noqa: N801 - Celery's name
             id_ = (header.get("options") or {}).get("task_id")
             if id_ is not None and id_ == self.options.get("task_id"):
                 self.header_id = self.options.pop("task_id")
-            header = header["kwargs"]["tasks"]
+            # Celery has given the members their IDs and their place in the chord.
+            _, options = split_options(header.get("options") or {}, PLUMBING_OPTIONS | END_OPTIONS)
+            members = to_signatures(header["kwargs"]["tasks"], self._app)
+            header = [add_options(one.clone(), options) for one in members] if options else members
         self.kwargs["header"] = to_signatures(header, self._app)
         self.body = maybe_signature(self.body, self._app)
 
@@ -663,6 +675,12 @@ def _find_app(tasks: Iterable[Signature]) -> App | None:
     return next((task._app for task in tasks if task._app is not None), None)
 
 
+def _members_of(whole: group | chain) -> list[Signature]:
+    """Return the members with the options of the whole, for a signature that takes its place."""
+    _, options = split_options(whole.options, GROUP_ONLY_OPTIONS | _CHORD_POSITION)
+    return [add_options(one.clone(), options) for one in whole.tasks] if options else whole.tasks
+
+
 def flatten_group(tasks: Iterable[Signature]) -> Iterator[Signature]:
     """Yield a group's members, replacing each nested group with its own members."""
     for task in tasks:
@@ -715,7 +733,7 @@ def _append_step(steps: list[Signature], task: Signature) -> None:
             _append_step(steps, step)
     elif isinstance(last, chord) and not isinstance(task, chord):
         body = last._inner["body"]
-        if isinstance(body, chain) and not body.options:
+        if isinstance(body, chain) and not (body.options or body.immutable):
             _append_step(body._members, task)
         elif isinstance(body, chord):
             _append_step([body], task)
@@ -836,7 +854,7 @@ def first_result_tuples(task: Signature) -> list[Any]:
 
 def distribute_options(steps: list[Signature], options: Mapping[str, Any]) -> None:
     """Distribute a chain's options among its steps."""
-    for_last, others = split_options(options, LAST_STEP_OPTIONS | {"task_id"})
+    for_last, others = split_options(options, END_OPTIONS)
     for_all, for_first = split_options(others, EVERY_STEP_OPTIONS)
     for step in steps:
         add_options(step, for_all)
@@ -852,5 +870,5 @@ def add_end_options(last: Signature, options: Mapping[str, Any]) -> Signature:
 
 def upgrade_to_chord(header: group, step: Signature) -> chord:
     """Convert `header | step` into a chord, with the group as header and `step` as body."""
-    _, options = split_options(header.options, GROUP_ONLY_OPTIONS)
+    options, _ = split_options(header.options, _CHORD_POSITION | _LINEAGE)
     return chord(header, step, args=header.args, **options)

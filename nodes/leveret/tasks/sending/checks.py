@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any, Final
 from leveret.client.type_tags import TYPES_HEADER, is_builtin
 from leveret.task_protocol.labels import check_count
 from leveret.tasks.config import dialects
+from leveret.tasks.config.call_options import TIME_OPTIONS, validate_options
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.protocol.times import TIME_OPTIONS, check_time_options
+from leveret.tasks.protocol.times import check_time_options
 
 from .canvas import chain, chord, group, leaf_tasks
 from .demands import check_costs
 from .labels import LABELS_OPTION, own_labels
-from .options import validate_options
 from .signature import Signature, as_list
 
 if TYPE_CHECKING:

@@ -10,9 +10,8 @@ from functools import cached_property
 from operator import attrgetter, is_
 from typing import TYPE_CHECKING, Any, Final
 
+from leveret.tasks.config.call_options import TASK_ATTRIBUTE_OPTIONS, parse_delivery_mode
 from leveret.tasks.config.task_options import resolve_option
-
-from .options import TASK_ATTRIBUTE_OPTIONS, parse_delivery_mode
 
 if TYPE_CHECKING:
     from leveret.tasks import App, Task

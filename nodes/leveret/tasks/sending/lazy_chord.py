@@ -13,20 +13,22 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol.ids import new_id
+from leveret.tasks.config.call_options import END_OPTIONS
 from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.results.base import root_result
 from leveret.tasks.results.handles import AnyResult, GroupResult
 
 from .call_planner import check_call_options, inherited_options, record_child
 from .canvas import (
-    LAST_STEP_OPTIONS,
     add_end_options,
     chord,
     flatten_group,
     split_options,
 )
+from .checks import check_call
 from .destinations import destination_for
 from .labels import LABELS_OPTION, own_labels
+from .option_checks import check_options
 from .own_ids import note_call_time, number_calls
 from .planner import (
     ACCUMULATE_TASK,
@@ -73,17 +75,20 @@ def send_lazy_chord(
     options = check_call_options(app, options)
     reply_to = None if options.get("ignore_result") else app._results.reply_to()
     if (parent := destination.parent()) is not None:
-        options |= inherited_options(app, parent, options)
+        options |= inherited_options(app, parent)
     if labels := destination.labels() | own_labels(options):
         options[LABELS_OPTION] = labels
     body = deepcopy(body)
-    for_body, others = split_options(options, LAST_STEP_OPTIONS | {"task_id"})
+    for_body, others = split_options(options, END_OPTIONS)
     add_end_options(body, for_body)
     result = require_result(freeze(body, app, reply_to))
     id_ = new_id()
     header: GroupResult[Any] = GroupResult(id_, app=app)
     root_result(result).parent = header
     for chunk, has_more in timed_chunks(tasks):
+        given = chord(chunk, body, app=app, **others)
+        check_options(app, given)
+        check_call(app, given)
         header.results += [require_result(freeze(one, app, reply_to)) for one in chunk]
         part = chord(chunk, body, kwargs={"group_id": id_}, app=app)
         batch = OutgoingBatch()

@@ -19,11 +19,20 @@ from leveret.task_protocol.ids import timestamp_of
 from leveret.task_protocol.labels import with_labels
 from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
+from leveret.tasks.config.call_options import (
+    CALL_OPTIONS,
+    PROPERTY_OPTIONS,
+    REQUEST_OPTIONS,
+    TIME_OPTIONS,
+    UNSUPPORTED_OPTIONS,
+    check_time_limits,
+    validate_options,
+)
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.routing import Exchange, Queue
-from leveret.tasks.protocol.times import TIME_OPTIONS, check_time
+from leveret.tasks.protocol.times import check_time
 from leveret.tasks.signals import Signal, after_task_publish, before_task_publish
 from leveret.tasks.support.time_math import utcoffset
 from leveret.tasks.support.unused_keywords import warn_once
@@ -31,35 +40,15 @@ from leveret.tasks.support.unused_keywords import warn_once
 from .defaults import CallDefaults, call_defaults
 from .labels import own_labels
 from .message_groups import group_headers
-from .options import PROPERTY_OPTIONS, check_time_limits, validate_options
 from .signature import Signature, as_list
 
 if TYPE_CHECKING:
     from leveret.tasks import App
 
-_COPIED_OPTIONS: Final = frozenset(
-    {
-        "shadow",
-        "group_index",
-        "retries",
-        "root_id",
-        "parent_id",
-        "argsrepr",
-        "kwargsrepr",
-        "replaced_task_nesting",
-        "stamped_headers",
-        "chord",
-    }
-)
-"""The options that are copied to the request attribute of the same name."""
-_COMMON_OPTIONS: Final = (_COPIED_OPTIONS - {"stamped_headers"}).union(
+_COMMON_OPTIONS: Final = (REQUEST_OPTIONS - {"stamped_headers"}).union(
     ("task_id", "group_id", "reply_to", "ignore_result", "priority", "queue", "serializer")
 )
 """The options that need no `_apply_uncommon_options`."""
-_UNSUPPORTED_OPTIONS: Final = frozenset(
-    {"confirm_timeout", "declare", "expiration", "immediate", "result_cls", "timeout"}
-)
-"""Celery's options that have no effect. Unknown names may be meant for a router."""
 _EVENT_HEADERS: Final = ("root_id", "parent_id", "retries", "eta", "expires")
 """The headers that are copied from a task's message into its `task-sent` event."""
 _EDITABLE_PROPERTIES: Final = (
@@ -95,7 +84,7 @@ def build_message(
     request.ignore_result = bool(options.get("ignore_result"))
     request.reply_to = options.get("reply_to")
     request.group = options.get("group_id")
-    for name in _COPIED_OPTIONS.intersection(options):
+    for name in REQUEST_OPTIONS.intersection(options):
         setattr(request, name, options[name])
     if defaults.hides_arguments:
         request._hide_arguments()
@@ -150,6 +139,8 @@ def _merge_options(call: Signature, defaults: CallDefaults) -> dict[str, Any]:
         and not call.is_from_send_task
     ):
         check_time_limits(task.time_limit, task.soft_time_limit)
+    if "parent_priority" in options and not routes.dialect.inherits_priority_as_default:
+        options.setdefault("priority", options["parent_priority"])
     for name, value in defaults.options.items():
         if name not in options or (options[name] is None and not routes.dialect.none_clears_option):
             options[name] = value
@@ -193,8 +184,8 @@ def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: d
     if called_s or request.stamps:  # a revoked stamp or ID is free again for much later calls
         called_s = called_s or timestamp_of(str(request.root_id)) or now.timestamp()
         request.headers[message.CALLED_AT_HEADER] = int(called_s)
-    for name in _UNSUPPORTED_OPTIONS.intersection(options):
-        if options[name]:
+    for name in UNSUPPORTED_OPTIONS.intersection(options):  # in Celery mode, or in a stored call
+        if not CALL_OPTIONS[name].is_idle(options[name]):
             warn_once("apply_async", name)
 
 

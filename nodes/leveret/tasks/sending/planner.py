@@ -18,6 +18,13 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.lifetimes import CHORD_START_ARGUMENT
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
+from leveret.tasks.config.call_options import (
+    END_OPTIONS,
+    EVERY_STEP_OPTIONS,
+    LAST_STEP_OPTIONS,
+    TASK_ATTRIBUTE_OPTIONS,
+    TIME_OPTIONS,
+)
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.batch import OutgoingBatch, is_call
 from leveret.tasks.protocol.routing import Queue
@@ -26,8 +33,6 @@ from leveret.tasks.results.cache import pending_state_message
 from leveret.tasks.results.handles import AnyResult, GroupResult
 
 from .canvas import (
-    EVERY_STEP_OPTIONS,
-    LAST_STEP_OPTIONS,
     add_options,
     chain,
     chord,
@@ -42,7 +47,6 @@ from .canvas import (
 from .defaults import call_defaults
 from .destinations import Capture, destination_for
 from .labels import LABELS_OPTION
-from .options import TASK_ATTRIBUTE_OPTIONS
 from .shared_body import body_message, body_queue_name, is_worth_sharing, make_reference
 from .signature import Signature, as_list, to_signatures, with_text_ids
 
@@ -327,6 +331,12 @@ def _plan_nested_group(
     yield from plan_chord(batch, inner_chord, app, args, kwargs, options, ())
 
 
+def body_options(app: App) -> frozenset[str]:
+    """Return the names of the options that a chord gives to its body."""
+    names = END_OPTIONS | EVERY_STEP_OPTIONS
+    return names | _CHORD_BODY_OPTIONS if app.routes.dialect.chord_options_reach_body else names
+
+
 def plan_chord(
     batch: OutgoingBatch,
     task: chord,
@@ -346,12 +356,14 @@ def plan_chord(
     body: Signature = task.body
     for_last, others = split_options(options, LAST_STEP_OPTIONS)
     for_all, for_first = split_options(others, EVERY_STEP_OPTIONS)
-    if app.routes.dialect.chord_options_reach_body:
-        add_options(body, split_options(for_first, _CHORD_BODY_OPTIONS)[0])
+    add_options(body, split_options(for_first, body_options(app))[0])
     if next_steps:
         body = body | _remaining_chain(next_steps)
     add_options(body, {**for_last, **for_all})
     if not members:
+        add_options(
+            body, split_options(for_first, frozenset(TIME_OPTIONS))[0]
+        )  # it starts the call
         yield from plan_messages_incrementally(batch, body, app, ([],))
         return body
     group_id = task.header_id or new_id()

@@ -5,20 +5,22 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from leveret.tasks.config.call_options import CONNECTION_OPTIONS
 from leveret.tasks.support.async_bridge import run_cooperatively
-from leveret.tasks.transport.given_connections import CONNECTION_OPTIONS
 
 from . import unique
 from .call_planner import plan_call
 from .defaults import CallDefaults, call_defaults
 from .destinations import OutboxRow, destination_for
 from .lazy_chord import send_lazy_chord
+from .maps import MAP_TASKS, with_options_of_its_task
 from .message_builder import (
     after_publish_notifier,
     apply_before_publish,
     build_message,
     sent_events,
 )
+from .option_checks import check_options
 from .own_ids import CallStart
 from .partial_sends import PartialSend
 from .planner import freeze, run_to_end
@@ -61,6 +63,8 @@ class Sender:
     ) -> Any:
         app = self._app
         destination = destination_for(app)
+        if (options or call.options or call.subtask_type) and destination.starts_calls:
+            check_options(app, call, options)
         if not options.keys().isdisjoint(CONNECTION_OPTIONS):
             destination, options = destination.for_connection(app, call, options)
         plan = run_to_end(plan_call(app, call, args, kwargs, options, destination))
@@ -78,6 +82,8 @@ class Sender:
         destination = destination_for(app)
 
         async def send() -> Any:
+            if (options or call.options or call.subtask_type) and destination.starts_calls:
+                check_options(app, call, options)
             await app._results.prepare_reply_to()
             plan = await run_cooperatively(plan_call(app, call, args, kwargs, options, destination))
             return await destination.send_async(app, plan)
@@ -117,6 +123,8 @@ class Sender:
         workflow = app.workflows.get(call.task)
         if workflow is not None and call.task not in app.tasks:
             return workflow.message_for(call, is_in_chain=bool(chain))
+        if call.task in MAP_TASKS:
+            call = with_options_of_its_task(app, call)
         defaults = defaults or call_defaults(app, call.task)
         task = defaults.task
         outgoing = apply_before_publish(*build_message(app, call, chain, defaults))

@@ -12,6 +12,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self
 
 from leveret.task_protocol.ids import id_text
+from leveret.tasks.config.call_options import ID_OPTIONS
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.support.current import current_app
 from leveret.tasks.support.type_variables import Value_co
@@ -23,12 +24,6 @@ if TYPE_CHECKING:
     # What programs get is typed as they know it.
     from leveret.tasks import App, EagerResult, Task
     from leveret.tasks.results import handles
-
-
-ID_OPTIONS: Final = frozenset(
-    {"task_id", "group_id", "root_id", "parent_id", "correlation_id", "message_id"}
-)
-"""The options of a call that hold an ID."""
 
 
 def with_text_ids(options: dict[str, Any]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from importlib import import_module
 from typing import Any, Final
 
-_HEADER: Final = "_schema_name"
+HEADER: Final = "_schema_name"
 
 
 def is_used() -> bool:
@@ -21,7 +21,7 @@ def is_used() -> bool:
 
 def from_headers(headers: Mapping[str, Any]) -> str:
     """Return the tenant of a task's message."""
-    if not (schema := headers.get(_HEADER)):
+    if not (schema := headers.get(HEADER)):
         return ""
     settings = getattr(sys.modules.get("django.conf"), "settings", None)
     if not getattr(settings, "configured", True):  # reading a setting would raise
@@ -31,7 +31,7 @@ def from_headers(headers: Mapping[str, Any]) -> str:
 
 def to_headers(tenant: str) -> dict[str, Any]:
     """Return the headers that make a task run for a tenant."""
-    return {_HEADER: tenant} if tenant else {}
+    return {HEADER: tenant} if tenant else {}
 
 
 def scoped_id(tenant: str, run_id: str) -> str:
@@ -49,7 +49,7 @@ def for_call(headers: Mapping[str, Any]) -> str:
     if not is_used():
         return ""
     schema = getattr(sys.modules["django.db"].connection, "schema_name", "")
-    return from_headers({_HEADER: schema, **headers})
+    return from_headers({HEADER: schema, **headers})
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from contextlib import closing, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client.address import parse_url, split_url
+from leveret.tasks.config.call_options import CONNECTION_OPTIONS
 from leveret.tasks.config.urls import LOGIN_KEYWORDS, urls_with_login
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.support.introspection import is_from_kombu
@@ -19,8 +20,6 @@ if TYPE_CHECKING:
 
     from .endpoint import Endpoint
 
-CONNECTION_OPTIONS: Final = ("connection", "producer", "publisher")
-"""The options in which Celery's functions take a connection."""
 TLS_URL_OPTION: Final = "leveret_url"
 """An entry in kombu's `ssl`: a URL whose parameters describe the TLS context."""
 _UNUSED_CONTEXT: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

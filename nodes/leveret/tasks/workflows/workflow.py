@@ -43,6 +43,7 @@ from leveret.task_protocol.ids import id_text, is_generated_id, new_id, new_unta
 from leveret.task_protocol.keys import run_id_text
 from leveret.task_protocol.labels import GivenLabels, Labels, check_labels, encode_labels
 from leveret.task_protocol.results import TaskMeta
+from leveret.tasks.config.call_options import Way, refuse_options
 from leveret.tasks.config.limits import Limit, limits_of
 from leveret.tasks.exceptions import (
     ImproperlyConfigured,
@@ -67,6 +68,7 @@ from leveret.tasks.results.updates import Update, Updates
 from leveret.tasks.sending.destinations import destination_for
 from leveret.tasks.sending.labels import inherit_labels, own_labels
 from leveret.tasks.sending.message_groups import GROUP_HEADER, group_name, ordered_headers
+from leveret.tasks.sending.option_checks import RUN_ID_HEADER, followed_workflow_error
 from leveret.tasks.sending.outbox.on_commit import send_on_commit
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
@@ -92,6 +94,7 @@ from .state_reader import (
     read_state,
     revoke_steps,
 )
+from .stored.options import never_accepted
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -102,9 +105,6 @@ ANSWER_TIMEOUT_S: Final = 30.0
 CLOCK_SKEW_MARGIN_MS: Final = 60_000
 WATCH_REUSE_MS: Final = 600_000
 """For how long later calls of `result` can share the watch of an earlier one."""
-RUN_ID_HEADER: Final = "run-id"
-"""The entry of a signature's `headers` option that chooses the ID of the run."""
-_TASK_ONLY_OPTIONS: Final = ("chord", "countdown", "eta", "link", "link_error")
 RunId = str | int | UUID
 
 
@@ -386,12 +386,9 @@ class Workflow[**P, T](WorkflowDefinition):
             TypeError: the arguments or the options don't fit a workflow.
         """
         options = call.options
-        unsupported = sorted(name for name in _TASK_ONLY_OPTIONS if options.get(name))
-        if unsupported or is_in_chain:
-            raise TypeError(
-                f"{self.name} is a workflow, so it can't be called with "
-                f"{', '.join(unsupported) or 'a chain'}. Use steps inside the workflow instead"
-            )
+        if is_in_chain:
+            raise followed_workflow_error(self.name)
+        refuse_options(never_accepted(options), Way.WORKFLOW, self.name)
         self.check(call.args, call.kwargs)
         start_id = options["task_id"]
         headers = options.get("headers") or {}
@@ -404,7 +401,7 @@ class Workflow[**P, T](WorkflowDefinition):
             start_id,
             run_id,
             (call.args, call.kwargs),
-            options.get("reply_to"),
+            None if options.get("ignore_result") else options.get("reply_to"),
             tenant=tenant,
             inherited_labels=own_labels(options),
         )

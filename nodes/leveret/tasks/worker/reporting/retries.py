@@ -12,12 +12,12 @@ from typing import Any
 
 from leveret.client import Channel, Properties, outcomes
 from leveret.task_protocol import clock
+from leveret.tasks.config.call_options import PROPERTY_OPTIONS
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.batch import OutgoingMessage
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.sending.message_groups import GROUP_FIRST_HEADER
-from leveret.tasks.sending.options import PROPERTY_OPTIONS
 from leveret.tasks.worker.attempts.attempt import Attempt
 from leveret.tasks.worker.intake.delays import BLOCKING_DELAY_STEP_MS
 

@@ -1,0 +1,65 @@
+"""Gives a `map`, a `starmap` or a chunk the options of the task that it applies."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from leveret.tasks.config.call_options import TASK_ATTRIBUTE_OPTIONS
+from leveret.tasks.config.limits import limits_of
+
+from .defaults import call_defaults
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
+    from leveret.tasks.execution.runnable import RunnableTask
+
+    from .signature import Signature
+
+MAP_TASKS: Final = frozenset({"celery.map", "celery.starmap"})
+_PASSED_ON: Final = frozenset({*TASK_ATTRIBUTE_OPTIONS, "headers"}) - {"ignore_result"}
+"""The options of a map that its calls get, if they need their own messages."""
+_PER_CALL: Final = frozenset({"time_limit", "soft_time_limit"})
+"""The options of a task that would mean something else for many calls together."""
+
+
+def with_options_of_its_task(app: App, call: Signature) -> Signature:
+    """Return a copy of a map that travels as the first of its calls would."""
+    if app.routes.dialect.routes_maps_as_their_task:
+        return call
+    call = call.clone()
+    mapped = call.kwargs["task"]
+    own = {name: value for name, value in call.options.items() if value is not None}
+    mapped["options"] = {name: own[name] for name in own.keys() & _PASSED_ON}
+    defaults = call_defaults(app, mapped["task"])
+    for first in call.kwargs["it"][:1]:
+        args = *([first] if call.task == "celery.map" else first), *mapped["args"]
+        given = defaults.options | own
+        routed = app.routes.options(
+            mapped["task"], args, mapped["kwargs"], given, task=defaults.task
+        )
+        call.options = {
+            name: value for name, value in routed.items() if name in own or name not in _PER_CALL
+        }
+    return call
+
+
+def needs_own_messages(
+    app: App,
+    task: RunnableTask[..., Any, Any],
+    mapped: Mapping[str, Any],
+    calls: list[tuple[Any, ...]],
+) -> bool:
+    """Return whether calls of the function alone would escape an option of the task or a route."""
+    if task.unique or task.ordered_by or limits_of(task):
+        return True
+    if app.routes.dialect.routes_maps_as_their_task:
+        return False
+    if task.time_limit or task.soft_time_limit:
+        return True
+    if not app.conf.task_routes:
+        return False
+    first, *others = (
+        app.routes.find(task.name, args, mapped["kwargs"], {}, task=task) for args in calls
+    )
+    return not _PER_CALL.isdisjoint(first) or any(route != first for route in others)
