@@ -114,7 +114,7 @@ def test_a_group_has_its_large_results_in_memory_only_once(url, method):
 
     with another_process(url) as app:
         results = app.ResultSet(map(app.AsyncResult, ids))
-        ask = app._results._decode_reply
+        ask = app._results.decode_reply
         used = []
 
         def measure(reply):
@@ -123,7 +123,7 @@ def test_a_group_has_its_large_results_in_memory_only_once(url, method):
 
         tracemalloc.start()
         try:
-            with patch.object(app._results, "_decode_reply", measure):
+            with patch.object(app._results, "decode_reply", measure):
                 getattr(results, method)()
         finally:
             tracemalloc.stop()
