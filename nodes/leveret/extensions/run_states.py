@@ -13,6 +13,10 @@ RUN_STATES_PROPERTY: Final = "run_states"
 """The server property that says that the broker serves this request."""
 RUN_PLACES_PROPERTY: Final = "run_places"
 """The server property that says that the broker admits runs that have limits."""
+START_ARGUMENT: Final = "x-leveret-start"
+"""In the declaration of a history whose name a caller has chosen, the ID of the run's start."""
+REPLACES_ARGUMENT: Final = "x-leveret-replaces"
+"""If it is true, that declaration first deletes a run that has another start, and has ended."""
 END_BYTES_MAX: Final = 64 * 1024
 """The largest part of a run's result in one reply."""
 
@@ -22,6 +26,7 @@ class GetRunState(msgspec.Struct, frozen=True, tag="run-state"):
 
     revokes_steps: if the run has been cancelled, first revoke its waiting tasks.
     record_id: if the run has ended, look for the record with this ID.
+    reads_start: the reply's record is the run's start, instead of its end.
     """
 
     queue: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
@@ -29,6 +34,7 @@ class GetRunState(msgspec.Struct, frozen=True, tag="run-state"):
     end_bytes: Annotated[int, msgspec.Meta(ge=0, le=END_BYTES_MAX)] = 0
     revokes_steps: bool = False
     record_id: str = ""
+    reads_start: bool = False
 
 
 class RunState(msgspec.Struct, frozen=True, tag="run-state-ok"):

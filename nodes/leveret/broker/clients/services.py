@@ -166,7 +166,7 @@ class BrokerServices:
         """
         self.directory = directory = ActorDirectory(self, supervisor)
         self.access = access
-        self.is_replaceable_run: Callable[[Queue], Awaitable[bool]] | None = None
+        self.is_replaceable_run: Callable[[Queue, object], Awaitable[bool]] | None = None
         """Asks whether a failed run has given up its ID. The node sets it, like the next one."""
         self.read_run_state: Callable[[Queue, GetRunState], Awaitable[RunState | None]] | None = (
             None

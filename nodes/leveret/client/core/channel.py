@@ -41,7 +41,7 @@ from .requests import PendingRequests, is_reply
 from .settlements import Settlements
 from .topology import Topology
 from .transaction import Transaction
-from .window import ConfirmWindow, DeclaringPublish, PendingPublish, unroutable_error
+from .window import ConfirmWindow, Declaration, DeclaringPublish, PendingPublish, unroutable_error
 from .wire import Wire
 
 log = logging.getLogger("leveret.client")
@@ -370,8 +370,8 @@ class ChannelCore:
 
         mandatory: with None, it is set if the message names its queue, isn't a reply, and gets an
             answer from the broker: a confirm, or the end of its transaction.
-        declare: first declare the durable queue `routing_key` with these arguments. This gets no
-            reply of its own; the message's confirm shows that it succeeded.
+        declare: first declare the durable queue `routing_key` with these arguments. The message's
+            confirm shows that this succeeded. Only a `Declaration` gets a reply of its own.
 
         Raises:
             MessageTooLarge: the body or the headers exceed the broker's limit.
@@ -409,15 +409,16 @@ class ChannelCore:
             if pending.names_owner and isinstance(owner, Ownership):
                 # Otherwise a refused message would leave an empty queue.
                 declare = {**declare, **owner_arguments(to_wire(owner), None)}
+            pending.arguments = declare
             pending.declaration = spec.QueueDeclare(
                 queue=routing_key,
                 durable=True,
-                nowait=True,
+                nowait=not isinstance(declare, Declaration),
                 arguments=self.supported_arguments(declare),
             )
             payload = encode_checked(pending.declaration, self._wire.payload_max)
             if self.settlements.is_channel_open:
-                self._wire.write(self.number, pending.declaration, payload)
+                self.confirm_window.write_declaration(pending, payload)
         if self.topology.recent_deletions.unused_routes:
             self.topology.recent_deletions.on_publish(exchange, routing_key)
         self.published_count += 1
@@ -592,7 +593,9 @@ class ChannelCore:
                 closing.succeed(None)
         elif isinstance(event, spec.ChannelFlow):
             self._wire.write(self.number, spec.ChannelFlowOk(active=event.active))
-        else:
+        elif not (
+            isinstance(event, spec.QueueDeclareOk) and self.confirm_window.on_declared(event)
+        ):
             self._on_reply(event, event)
 
     def _on_content(self, event: ContentReceived) -> None:

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import re
 from collections import deque
+from collections.abc import Mapping
 from struct import Struct
 from typing import Final
 
 from leveret.amqp import Properties, spec
 from leveret.amqp.content_header import with_table_entry
-from leveret.amqp.fields import encode_table
+from leveret.amqp.fields import Value, encode_table
 from leveret.amqp.frames import FRAME_OVERHEAD, append_body, encode_method
 from leveret.amqp.owners import OWNER
 from leveret.client.errors import (
@@ -121,10 +122,18 @@ class PendingPublish(Future[None]):
         return _destination_text(self.exchange, self.routing_key)
 
 
+class Declaration(dict[str, Value]):
+    """The arguments for `declare` of a publish that must learn whether its queue was in use."""
+
+    was_in_use: bool | None = None
+    """Whether the queue had messages or consumers. It is known once the message is confirmed."""
+
+
 class DeclaringPublish(PendingPublish):
     """A publish that is preceded by a declaration of its queue, each time it is sent."""
 
-    __slots__ = ("declaration",)
+    __slots__ = ("arguments", "declaration")
+    arguments: Mapping[str, Value]
     declaration: spec.QueueDeclare
 
 
@@ -144,6 +153,8 @@ class ConfirmWindow:
         """The sequence number of the oldest message in the window."""
         self._sequence_offset = 0
         self._frame_prefix_cache: dict[tuple[str, str, bool, int], bytes] = {}
+        self._unanswered: dict[str, deque[Declaration]] = {}
+        """The declarations that wait for their replies, by the name of their queue."""
 
     def __len__(self) -> int:
         return len(self._unconfirmed) + len(self._unsent)
@@ -280,10 +291,26 @@ class ConfirmWindow:
 
     def resend_all(self) -> None:
         """Resend all unconfirmed messages, in order."""
+        self._unanswered.clear()
         for publish in self._unconfirmed:
             if isinstance(publish, DeclaringPublish):
-                self._wire.write(self._channel_number, publish.declaration)
+                self.write_declaration(publish)
             self.write(publish)
+
+    def write_declaration(self, publish: DeclaringPublish, payload: bytes = b"") -> None:
+        """Write the declaration that precedes a message. `payload` is its encoded form."""
+        if isinstance(publish.arguments, Declaration):
+            self._unanswered.setdefault(publish.routing_key, deque()).append(publish.arguments)
+        self._wire.write(self._channel_number, publish.declaration, payload)
+
+    def on_declared(self, reply: spec.QueueDeclareOk) -> bool:
+        """Return whether a reply belongs to the declaration of a message, and note it if so."""
+        if (waiting := self._unanswered.get(reply.queue)) is None:
+            return False
+        waiting.popleft().was_in_use = bool(reply.message_count or reply.consumer_count)
+        if not waiting:
+            del self._unanswered[reply.queue]
+        return True
 
     def first_declaring_publish(self) -> list[DeclaringPublish]:
         """Return the oldest unconfirmed `DeclaringPublish` in a list, or an empty list."""

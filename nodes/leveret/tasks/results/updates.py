@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 from weakref import finalize
 
 from leveret.client.loops import current_loop
+from leveret.task_protocol.histories import run_states
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.exceptions import (
@@ -42,7 +43,9 @@ class Update:
     @property
     def is_final(self) -> bool:
         """Whether the task or run has ended."""
-        return self.state in states.READY_STATES
+        # A task that goes on may report CANCELLED as a state of its own.
+        is_cancelled_run = self.state == run_states.CANCELLED and isinstance(self.info, Exception)
+        return is_cancelled_run or self.state in states.READY_STATES
 
     @property
     def current(self) -> float | None:

@@ -23,7 +23,7 @@ from leveret.tasks.results.updates import Subscription
 
 from . import messages
 from .address import RunAddress
-from .errors import UnknownRun
+from .errors import Cancelled, UnknownRun
 from .progress import CHANGED
 from .state_reader import StoredState, check_exists, decode_end, read_state
 
@@ -47,6 +47,7 @@ class RunStates:
         self._silence_s = SILENCE_MIN_S
         self._must_ask = True
         self._is_deleted = False
+        self._end_state = ""
         self._watch = Watch(new_id())
         """Asks a worker for the result, if the broker can't provide it."""
         self._has_sent_watch = False
@@ -78,6 +79,14 @@ class RunStates:
         if self._subscription is not None:
             self._subscription.close()
 
+    def state_of(self, meta: TaskMeta, info: object) -> str:
+        """Return the run's state in an item of this source. A result has no state CANCELLED."""
+        if meta.status != states.FAILURE:
+            return meta.status
+        return self._end_state or (
+            run_states.CANCELLED if isinstance(info, Cancelled) else run_states.FAILURE
+        )
+
     def _ask_blocking(self) -> TaskMeta | StoredState | None:
         if not self._status:
             self._address.wait()
@@ -95,8 +104,10 @@ class RunStates:
             await check_exists(self._address.queue, channel)
         elif stored.status not in run_states.ENDED_STATES:
             return stored
-        elif (end := decode_end(stored, self._app.conf)) is not None:
-            return end
+        else:
+            self._end_state = stored.status
+            if (end := decode_end(stored, self._app.conf)) is not None:
+                return end
         if not self._has_sent_watch:
             self._watch.reply_to = self._app._results.reply_to()
             request = messages.history_and_wakeup_message(self._watch, self._address.queue)

@@ -70,6 +70,8 @@ class HistoryReader:
         self.error: ClientError | None = None
         self.unread_messages: deque[Message] = deque()
         self.queries: list[DeliveredRecord] = []
+        self.later_starts: list[DeliveredRecord] = []
+        """The starts after the run's own, until the worker has compared their arguments."""
         self.markers = Markers()
         self.is_loaded = False
         self.has_signals = False
@@ -236,6 +238,8 @@ class HistoryReader:
                 self.queries.append(delivered)
             elif expected is not None and not isinstance(record, Watch | Start):
                 self.is_outdated = True
+        if type(record) is Start and record is not self.history.start:
+            self.later_starts.append(delivered)
         if delivered.message.redelivered and not self.is_loaded:
             self.history.mark_as_delivered()
         return record

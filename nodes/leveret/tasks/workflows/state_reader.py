@@ -10,7 +10,7 @@ from leveret.client import AccessRefused, NotFound, PreconditionFailed, Properti
 from leveret.client.errors import is_transient
 from leveret.extensions.run_states import END_BYTES_MAX, GetRunState, RunState
 from leveret.task_protocol.histories import names, run_states, wire
-from leveret.task_protocol.histories.records import Record, Signal
+from leveret.task_protocol.histories.records import Record, Signal, Start
 from leveret.task_protocol.histories.signal_keys import is_keyed_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.config.configuration import Configuration
@@ -91,10 +91,24 @@ async def read_state(
     Raises:
         UnknownRun: there is no such run.
     """
-    part_bytes = min(END_BYTES_MAX, channel.payload_max // 2) if with_end else 0
     # A worker also answers a user who may not read the history.
     with _unknown_if_missing(run), suppress(AccessRefused, PreconditionFailed):
-        return await _read(run, channel, part_bytes)
+        reply, end = await _read(run, channel, _part_bytes(channel) if with_end else 0)
+        is_waiting = reply.state == run_states.RUNNING and reply.lacks_place
+        status = run_states.WAITING if is_waiting else reply.state
+        status = run_states.FAILURE if status == run_states.CANCELLED else status
+        return StoredState(status, reply.start_id, end, reply.input_id, reply.input_at_ms)
+    return None
+
+
+async def read_start(run: str, channel: OperationChannel) -> tuple[RunState, Start | None] | None:
+    """Return a run's state and, if the broker provides it, its start. None means no such run."""
+    with suppress(UnknownRun), _unknown_if_missing(run):
+        try:
+            state, record = await _read(run, channel, _part_bytes(channel), reads_start=True)
+        except AccessRefused:  # the user may only write to it
+            state, record = await _read(run, channel, 0)
+        return state, record if isinstance(record, Start) else None
     return None
 
 
@@ -131,11 +145,14 @@ def decode_end(stored: StoredState, conf: Configuration) -> TaskMeta | None:
         return None
 
 
-async def _read(run: str, channel: OperationChannel, part_bytes: int) -> StoredState:
+async def _read(
+    run: str, channel: OperationChannel, part_bytes: int, *, reads_start: bool = False
+) -> tuple[RunState, Record | None]:
     header = b""
     body = bytearray()
     while True:
-        reply = await channel.request(GetRunState(run, len(body), part_bytes), RunState)
+        request = GetRunState(run, len(body), part_bytes, reads_start=reads_start)
+        reply = await channel.request(request, RunState)
         if body and reply.end_header != header:  # the run was retried meanwhile
             body.clear()
             continue
@@ -143,8 +160,8 @@ async def _read(run: str, channel: OperationChannel, part_bytes: int) -> StoredS
         body += reply.end_part
         if len(body) >= reply.end_size:
             break
-    status = run_states.FAILURE if reply.state == run_states.CANCELLED else reply.state
-    if status == run_states.RUNNING and reply.lacks_place:
-        status = run_states.WAITING
-    end = wire.decode(Properties.decode(header), bytes(body)) if header else None
-    return StoredState(status, reply.start_id, end, reply.input_id, reply.input_at_ms)
+    return reply, wire.decode(Properties.decode(header), bytes(body)) if header else None
+
+
+def _part_bytes(channel: OperationChannel) -> int:
+    return min(END_BYTES_MAX, channel.payload_max // 2)

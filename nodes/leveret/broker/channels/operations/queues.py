@@ -24,6 +24,7 @@ from leveret.broker.queues.messages import GetCounts, Purge, QueueFailed, QueueG
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import DeclareQueue, DeclareQueueOnPreferredShards, DeleteQueue
 from leveret.catalog.model import Queue
+from leveret.extensions.run_states import REPLACES_ARGUMENT, START_ARGUMENT
 
 from .audit import audited
 from .names import (
@@ -110,7 +111,7 @@ async def declare_queue(
     if name.startswith(RESERVED_PREFIX):
         raise errors.access_refused(f"queue name '{name}' contains reserved prefix 'amq.*'")
     current = await find_existing(channel, lambda: lookup_queue(channel, name))
-    if current is not None and await _is_left_behind(channel, current):
+    if current is not None and await _is_left_behind(channel, current, arguments):
         await check_permission(channel, "queue", name, "configure")
         await delete_queue(channel, current)
         current = None
@@ -172,12 +173,15 @@ async def declare_queue(
     return current, False
 
 
-async def _is_left_behind(channel: ChannelState, queue: Queue) -> bool:
+async def _is_left_behind(
+    channel: ChannelState, queue: Queue, arguments: Mapping[str, Value]
+) -> bool:
     """Return whether a reconnected client or a new run needs a new queue in place of `queue`."""
     services = channel.services
     if services.is_replaceable_run and services.system_queues.get(queue.uid) == "history":
         await check_permission(channel, "queue", queue.name, "configure")
-        return await services.is_replaceable_run(queue)
+        replacing_id = arguments.get(START_ARGUMENT) if arguments.get(REPLACES_ARGUMENT) else None
+        return await services.is_replaceable_run(queue, replacing_id)
     session = channel.connection.session
     if session.login_count < 2:
         return False

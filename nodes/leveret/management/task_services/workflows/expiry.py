@@ -25,9 +25,13 @@ from leveret.task_protocol.histories import retention, run_states
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Expired, Expiry, IdFreed, RenewExpiry, Wakeup
 
+from .run_states import local_run_state
+
 log = logging.getLogger(__name__)
 
 _KEPT_STATES: Final = (run_states.FAILURE, run_states.CANCELLED)
+LISTING_WAIT_S: Final = 2.0
+LISTING_POLL_S: Final = 0.01
 
 
 @operation(name="node find_obsolete_wakeups")
@@ -95,24 +99,41 @@ def _has_failed(context: NodeContext, queue: Queue, history: History) -> bool:
     return history.state == run_states.FAILURE
 
 
-async def is_replaceable_run(context: NodeContext, queue: Queue) -> bool:
-    """Return whether a run has given up its ID, so that a new start replaces it.
+async def is_replaceable_run(context: NodeContext, queue: Queue, replacing_id: object) -> bool:
+    """Return whether a new start replaces a run, because the run has given up its ID.
+
+    replacing_id: the ID of a start that replaces any run that has ended, or None.
 
     Raises:
         AmqpError: 404 if its history stays without a leader.
     """
-    model = context.catalog.model
-    if listed_run_state(model, queue) not in _KEPT_STATES:
+    if not replacing_id and listed_run_state(context.catalog.model, queue) not in _KEPT_STATES:
         return False
     await require_task()
     with trio.move_on_after(REQUEST_TIMEOUT_S):
         while context.catalog.model.queue_by_uid(queue.uid) is not None:
             try:
+                if replacing_id:
+                    return await _has_ended_before(context, queue, replacing_id)
                 return await call_queue_leader(context, queue, is_run_id_free)
             except OperationError:
                 await trio.sleep(RETRY_DELAY_S)
         return True  # another start was faster
     raise errors.not_found(f"queue '{queue.name}' in vhost '{queue.vhost}' has no leader")
+
+
+async def _has_ended_before(context: NodeContext, queue: Queue, start_id: object) -> bool:
+    """Return whether a run has ended, and isn't the run of a start that is being resent."""
+    found = await call_queue_leader(context, queue, local_run_state, end_offset=0, end_bytes=0)
+    if found.state not in run_states.ENDED_STATES or found.start_id == start_id:
+        return False
+    # Its worker is about to list it by its name, which would list the new run as ended.
+    with trio.move_on_after(LISTING_WAIT_S):
+        while listed_run_state(context.catalog.model, queue) != found.state:
+            if context.catalog.model.queue_by_uid(queue.uid) is None:
+                break
+            await trio.sleep(LISTING_POLL_S)
+    return True
 
 
 @operation(name="node is_run_id_free")

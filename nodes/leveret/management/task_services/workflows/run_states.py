@@ -25,7 +25,11 @@ from leveret.management.operations.context import KnownRunState, NodeContext
 from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader
-from leveret.management.operations.workflows.history import load_history, read_local_record
+from leveret.management.operations.workflows.history import (
+    load_history,
+    read_local_history,
+    read_local_record,
+)
 from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.task_protocol.histories import run_states
 from leveret.task_protocol.histories.history import History
@@ -68,8 +72,10 @@ class RunStateReader:
                     queue,
                     local_run_state,
                     end_offset=request.end_offset,
-                    end_bytes=request.end_bytes,
+                    end_bytes=0 if request.reads_start else request.end_bytes,
                 )
+                if request.reads_start:
+                    state = await self._with_start(state, queue, request)
                 if request.record_id and state.state in run_states.ENDED_STATES:
                     history = await load_history(self._context, queue)
                     state = replace(state, has_record=history.has_record(request.record_id))
@@ -77,6 +83,17 @@ class RunStateReader:
                     state = replace(state, lacks_place=True)
                 return state
         return None
+
+    async def _with_start(self, state: RunState, queue: Queue, request: GetRunState) -> RunState:
+        head = await call_queue_leader(
+            self._context, queue, read_local_history, first=1, is_whole=True
+        )
+        start = next((one for one in head if isinstance(one.to_record(), Start)), None)
+        room = request.end_bytes - len(start.header) if start else 0
+        if start is None or room <= 0 or len(start.body) > room * END_PARTS_MAX:
+            return state
+        part = start.body[request.end_offset : request.end_offset + room]
+        return replace(state, end_header=start.header, end_size=len(start.body), end_part=part)
 
 
 @operation(name="node run_state")
