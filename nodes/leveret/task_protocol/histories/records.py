@@ -78,6 +78,8 @@ class Start(Record):
 
     deadline_ms: int = 0
     """When the run times out, or 0."""
+    expires_ms: int = 0
+    """The time from which the run must not begin, or 0."""
     traceparent: str = ""
     """The OpenTelemetry span in which the run was started."""
     tenant: str = ""

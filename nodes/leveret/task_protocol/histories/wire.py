@@ -23,7 +23,7 @@ _STRING_HEADERS: Final = (
     *("values", "non_defaults", "borrowed_keys", "labels"),
     *("fair_group", "limits", "parent_limits"),
 )
-_INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format")
+_INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format", "expires_ms")
 _HEADER_TYPES: Final = dict.fromkeys(_STRING_HEADERS, str) | dict.fromkeys(_INTEGER_HEADERS, int)
 """All headers, in the order in which they are written."""
 _CORRELATION_ID: Final = "correlation_id"
@@ -66,7 +66,7 @@ _WAKEUP_FIELDS: Final[_Fields] = {"start_id": _CORRELATION_ID, "due_ms": "due_ms
 _FIELDS_BY_TYPE: Final[dict[type[Record], _Fields]] = {
     records.Start: {
         **_same("traceparent", "tenant", "ordered_group", "labels"),
-        **_same("fair_group", "limits", "parent_limits"),
+        **_same("fair_group", "limits", "parent_limits", "expires_ms"),
         "deadline_ms": "due_ms",
         "has_begun": _Flag("after", 1),
     },

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, cast
 from uuid import uuid4
 
 from leveret.tasks.config import dialects
+from leveret.tasks.config.call_options import DESTINATION_OPTIONS, Way, options_for, refuse_options
 from leveret.tasks.exceptions import ImproperlyConfigured, QueueNotFound
 from leveret.tasks.support.introspection import is_from_kombu, signature_of
 from leveret.tasks.support.unused_keywords import check_unused, warn_of_unknown
@@ -319,7 +320,7 @@ class Route:
     queue: Queue | None = None
 
 
-DESTINATION_OPTIONS: Final = ("queue", "exchange", "routing_key")
+_ROUTE_OPTIONS: Final = options_for(Way.ROUTE)
 Router = Callable[..., "Mapping[str, Any] | str | None"]
 
 
@@ -548,6 +549,10 @@ class Routes:
             if self.dialect.exchange_needs_routing_key and given.get("exchange"):
                 given.setdefault("queue", self.default)
             return given
+        if not (route.keys() <= _ROUTE_OPTIONS or self.dialect.accepts_any_option):
+            # A router may return the options that it was given.
+            added = {key: one for key, one in route.items() if given.get(key) is not one}
+            refuse_options(added, Way.ROUTE, name)
         if not self.dialect.route_applies_to_named_queue and (
             queue or given.get("exchange") is not None
         ):

@@ -6,7 +6,7 @@ import inspect
 import logging
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import UTC, datetime
 from functools import cached_property, lru_cache, partial
 from itertools import islice, takewhile
@@ -33,7 +33,6 @@ from leveret.task_protocol.keys import run_id_text
 from leveret.tasks.execution.runnable import RunnableTask
 from leveret.tasks.execution.validation import convert_arguments, convert_result
 from leveret.tasks.protocol.tagged import unconverted
-from leveret.tasks.sending.labels import own_labels
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
 from leveret.tasks.support.introspection import signature_of
@@ -116,6 +115,10 @@ class WorkflowDefinition:
         except TypeError as error:
             raise TypeError(f"{self.name}(): {error}") from None
 
+    def _with_options(self, options: Mapping[str, Any]) -> WorkflowDefinition:
+        """Return this workflow with the options of a signature that names it."""
+        raise NotImplementedError
+
     def run(self, id: str) -> RunHandle:  # noqa: A002 - as in `Workflow.start`
         """Return the run with this ID."""
         raise NotImplementedError
@@ -191,7 +194,7 @@ class StepCaller:
         if isinstance(target, Signature) and target.subtask_type is None:
             merged = target.clone(call.args, call.keywords)
             child = self._workflow.app.workflows.get(merged.task)
-            target = merged if child is None else child.with_labels(own_labels(merged.options))
+            target = merged if child is None else child._with_options(merged.options)
             call = partial(target, *merged.args, **merged.kwargs)
         kind: StepKind = "function"
         qualname = ""

@@ -7,7 +7,7 @@ result.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Coroutine, Generator
+from collections.abc import Callable, Collection, Coroutine, Generator, Mapping
 from contextlib import suppress
 from copy import copy
 from enum import Enum
@@ -27,6 +27,7 @@ from leveret.client.loops import current_loop
 from leveret.client.round_trips import refuse_changes
 from leveret.client.tracing import traceparent
 from leveret.client.type_tags import read_header
+from leveret.task_protocol import clock
 from leveret.task_protocol.histories import names, places, records, run_states
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import (
@@ -60,6 +61,7 @@ from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.call_keys import check_key_option, key_from, key_value
 from leveret.tasks.protocol.deadlines import NO_DEADLINE, Deadline
+from leveret.tasks.protocol.message import parse_time_option
 from leveret.tasks.protocol.operations import Operation, OperationChannel
 from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.results.handles import AsyncResult
@@ -169,6 +171,8 @@ class Workflow[**P, T](WorkflowDefinition):
         self.has_sent_directly = False
         self._keep_s = keep
         self._labels: Labels = {}
+        self._call_options: Mapping[str, Any] = {}
+        """The options of the signature from which this copy was made."""
         self._sent_records = SentRecords()
         self.__doc__ = function.__doc__
 
@@ -202,6 +206,11 @@ class Workflow[**P, T](WorkflowDefinition):
         given = {} if labels is None else check_labels(labels)
         labeled._labels = check_labels({**self._labels, **given, **more})
         return labeled
+
+    def _with_options(self, options: Mapping[str, Any]) -> Self:
+        workflow = self.with_labels(own_labels(options))
+        workflow._call_options = options
+        return workflow
 
     def delay(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Start a run, and return it.
@@ -341,6 +350,8 @@ class Workflow[**P, T](WorkflowDefinition):
         start.format = record_format or records.RECORD_FORMAT
         start.tenant = tenant
         start.labels = encode_labels((inherited_labels or {}) | self._labels)
+        if (expires := self._call_options.get("expires")) is not None:
+            start.expires_ms = _expiry_ms(expires)
         if self.timeout_s is not None:
             start.deadline_ms = messages.now_ms() + round(self.timeout_s * 1000)
         messages.set_record_value(
@@ -397,13 +408,12 @@ class Workflow[**P, T](WorkflowDefinition):
             start_id if is_generated_id(str(start_id)) else tenants.scoped_id(tenant, start_id)
         )
         run_id = str(headers.get(RUN_ID_HEADER, default_id))
-        return self.start_message(
+        return self._with_options(options).start_message(
             start_id,
             run_id,
             (call.args, call.kwargs),
             None if options.get("ignore_result") else options.get("reply_to"),
             tenant=tenant,
-            inherited_labels=own_labels(options),
         )
 
     def _start_once(
@@ -433,6 +443,13 @@ class Workflow[**P, T](WorkflowDefinition):
         )
         run._result = self.app.AsyncResult(start_id)
         return OutgoingBatch([start])
+
+
+def _expiry_ms(expires: object) -> int:
+    """Return the option `expires` as a time. It is never 0, which stands for none."""
+    when = parse_time_option("expires", expires, clock.now())
+    assert when is not None
+    return max(int(when.timestamp() * 1000), 1)
 
 
 class Run[T]:
