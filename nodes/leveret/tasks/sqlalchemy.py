@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
-from weakref import WeakSet, WeakValueDictionary, finalize
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary, finalize
 
 from . import signals
 from .app.base import _apps
@@ -135,6 +135,8 @@ class Outbox:
         self._private: Database | None = None
         self._with_calls: dict[Database, None] = {}
         self._committing: list[tuple[Any, int, Database]] = []
+        self._awaiting_commit = WeakKeyDictionary[Connection, list[tuple[Uncommitted, Database]]]()
+        """The ordered calls of sessions whose outer transaction is still open."""
         self._checked_dialects = WeakSet[object]()
         self._lock = threading.Lock()
         self._unfinished: dict[str, None] = {}
@@ -183,6 +185,7 @@ class Outbox:
             self._check_bind(sync_session, instance)
         sync_session.add(instance)
         if not event.contains(sync_session, "after_transaction_end", self._on_transaction_end):
+            event.listen(sync_session, "before_commit", self._before_commit)
             event.listen(sync_session, "after_commit", self._on_commit)
             event.listen(sync_session, "after_transaction_end", self._on_transaction_end)
         return result
@@ -228,6 +231,42 @@ class Outbox:
             self._checked_dialects.add(connection.dialect)
         copies = 2 if instance.uncommitted.draft else 1
         database.require_fit(connection, instance.call, copies=copies)
+        self._wait_for_earlier_calls(instance.uncommitted, connection, database)
+
+    def _wait_for_earlier_calls(
+        self, call: Uncommitted, connection: Connection, database: Database
+    ) -> None:
+        """Keep a row from overtaking the calls that travel another way."""
+        if not call.groups:
+            return
+        order = self.app._sender.order
+        way = self._sending_database(database).sender
+        if connection.dialect.is_async:
+            await_only(order.wait_async(call.groups, way=way))
+        else:
+            order.wait(call.groups, way=way)
+
+    def _before_commit(self, session: Session) -> None:
+        """Put the ordered calls that were flushed earlier behind all that have committed since."""
+        if session.in_nested_transaction():
+            return
+        flushed: list[_Inserted] = session.info.get(self, [])
+        for index, inserted in enumerate(flushed):
+            instance, row, call, connection, database = inserted
+            if call.groups and inspect(instance, raiseerr=True).identity:
+                self._wait_for_earlier_calls(call, connection, database)
+                flushed[index] = inserted._replace(row=database.move_to_end(connection, row))
+
+    def _add_committed(self, call: Uncommitted, database: Database) -> None:
+        if call.groups:
+            sender = self._sending_database(database).sender
+            sender.add_committed(call, partial(self._hurry, database))
+
+    def _hurry(self, database: Database) -> None:
+        if database.is_shared:
+            self._send_from(database)
+        if not (target := self._sending_database(database)).is_shared:
+            self._send_from(target)
 
     def _after_insert(self, _mapper: object, connection: Connection, instance: Any) -> None:
         database = self._database_of(connection)
@@ -272,6 +311,7 @@ class Outbox:
                 self._await_outer_commit(inserted)
                 continue
             databases[inserted.database] = None  # with AUTOCOMMIT, a rollback keeps the row
+            self._add_committed(inserted.uncommitted, inserted.database)
             if is_kept and inserted.uncommitted.draft:
                 self._finish_draft(session, inserted)
         for database in databases:
@@ -286,12 +326,17 @@ class Outbox:
             database.sender.finish_own(SessionTable(database, session, bind), row)
 
     def _await_outer_commit(self, inserted: _Inserted) -> None:
-        _, _, (draft, _), connection, database = inserted
+        _, _, call, connection, database = inserted
+        draft = call.draft
+        if call.groups:
+            self._awaiting_commit.setdefault(connection, []).append((call, database))
         self._sending_database(database).sender.adopt([draft] if draft else [])
         if connection not in database.awaited_connections:
             database.awaited_connections.add(connection)
 
             def on_commit(connection: Connection, *_: object) -> None:  # just before the commit
+                for one in self._awaiting_commit.pop(connection, ()):
+                    self._add_committed(*one)
                 if database.is_shared and connection.dialect.name == "sqlite":
                     # No event follows the commit. If this one fails, so does SQLAlchemy's.
                     with suppress(connection.dialect.loaded_dbapi.Error):

@@ -104,6 +104,9 @@ DJANGO = """
     def call(value, app=app, database=0):
         outbox.send_on_commit(app, app.signature("pack", [value]), using=ALIASES[database])
 
+    def call_ordered(value, key, app=app, database=0):
+        outbox.send_on_commit(app, ordered(app).s(value, key), using=ALIASES[database])
+
     def send_one(app=app):
         return outbox.send_one(app)
 """
@@ -137,6 +140,10 @@ SQLALCHEMY = """
         get_outbox(app).call(sessions[database], app.signature("pack", [value]))
         sessions[database].flush()
 
+    def call_ordered(value, key, app=app, database=0):
+        get_outbox(app).call(sessions[database], ordered(app).s(value, key))
+        sessions[database].flush()
+
     def send_one(app=app):
         return get_outbox(app).send_one()
 
@@ -159,6 +166,10 @@ BROKER = f"""
         return app
 
     app = new_app("shop", "first")
+
+    @cache
+    def ordered(app):
+        return app.task(name="apply", ordered_by="key", shared=False)(lambda value, key: None)
 
     def left(database=0):
         return sql("SELECT count(*) FROM leveret_outbox", database)[0][0]
@@ -335,6 +346,126 @@ def test_a_run_is_known_once_its_start_has_committed(run):
         threading._shutdown()  # as when the main thread of a server has returned
         never = order.run("never started")._history_queue
         assert PendingStart(app, never)._is_pending(Deadline(60)) is False
+    """)
+
+
+@on_all
+@pytest.mark.parametrize("lists_keys", [True, False])
+def test_an_ordered_row_waits_only_for_older_rows_with_its_key(run, lists_keys):
+    run(f"""
+        stop_relays()
+        with transaction():
+            call_ordered("placed", 1)
+        if not {lists_keys}:
+            sql("UPDATE leveret_outbox SET {{0}} = replace(replace({{0}}, 'leveret_order', 'x'), "
+                "'ordered-by:', '')".format("leveret_outbox.call" if KIND == "mysql" else "call"))
+        with transaction():
+            call_ordered("paid", 1), call_ordered("other", 2), call("plain")
+        is_sending, may_confirm = threading.Event(), threading.Event()
+        app.while_sending = lambda: (is_sending.set(), may_confirm.wait())
+        second = new_app("shop", "first")  # as in another process
+        with ThreadPoolExecutor() as pool:
+            first = pool.submit(send_one)
+            is_sending.wait()
+            try:
+                send_all(second)
+            finally:
+                may_confirm.set()
+        if KIND == "sqlite3":  # the second sender repeats the slow row
+            assert ["placed", "paid", "other", "plain"] == second.sent, second.sent
+        else:
+            assert ["other"] * {lists_keys} + ["plain"] == second.sent, second.sent
+            send_all()
+            assert ["placed", "paid"] == app.sent[:2], app.sent
+    """)
+
+
+@on_all
+def test_a_refused_start_holds_up_only_the_runs_with_its_key(run):
+    run("""
+        import pytest
+        from leveret.client import PublishRefused
+        from leveret.tasks.exceptions import OperationalError
+
+        @app.workflow(ordered_by="key")
+        async def in_turn(flow, key):
+            pass
+
+        def publish(batch):
+            name = batch.messages[0].routing_key.rpartition("/")[2]
+            if name in refused:
+                raise OperationalError("full") from PublishRefused.__new__(PublishRefused)
+            app.sent.append(name)
+
+        stop_relays()
+        app._sender.publish, refused = publish, {"a1"}
+        with transaction():
+            for name in "a1", "a2", "b1":
+                start = in_turn.s(name[0]).set(task_id=name)
+                if "outbox" in globals():
+                    outbox.send_on_commit(app, start)
+                else:
+                    get_outbox(app).call(sessions[0], start)
+        with pytest.raises(OperationalError):
+            send_all()
+        refused.clear()
+        send_all()
+        assert ["b1", "a1", "a2"] == app.sent, app.sent
+    """)
+
+
+@on_servers
+def test_ordered_rows_are_sent_in_the_order_of_their_commits(run):
+    run("""
+        stop_relays()
+
+        def commit_meanwhile():
+            if "outbox" in globals():
+                return call_ordered("first", 1)
+            with Session(engines[0]) as session, session.begin():
+                get_outbox(app).call(session, ordered(app).s("first", 1))
+
+        with transaction():
+            if KIND == "postgresql":
+                sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            call_ordered("second", 1)
+            with suppress(KeyError), savepoint():
+                call_ordered("rolled back", 1)
+                raise KeyError
+            call_ordered("third", 1)
+            ThreadPoolExecutor().submit(commit_meanwhile).result()
+        send_all()
+        assert ["first", "second", "third"] == app.sent, app.sent
+    """)
+
+
+@on_all
+def test_a_direct_call_waits_for_the_committed_calls_with_its_key(run):
+    run("""
+        import pytest
+        from leveret.tasks.exceptions import OperationalError
+
+        del app._sender.publish
+        transport = app._transports.for_thread()
+        transport.send = lambda batch: app.sent.append(json.loads(batch.messages[0].body)[0][0])
+        wake = relay.OutboxRelay.wake
+        is_stopped = True
+        relay.OutboxRelay.wake = lambda self: is_stopped or wake(self)
+        with transaction():
+            call_ordered("sent by another process", 3)
+        send_all(new_app("shop", "first"))
+        with transaction():
+            call_ordered("placed", 1)
+        ordered(app).delay("other", 2)
+        app.conf.task_publish_timeout = 0.01
+        with pytest.raises(OperationalError, match="would overtake"):
+            ordered(app).delay("too early", 1)
+        app.conf.task_publish_timeout = 60
+        is_stopped = False
+        ordered(app).delay("paid", 1)
+        ordered(app).delay("last", 3)
+        assert ["other", "placed", "paid", "last"] == app.sent, app.sent
+        assert not app._sender.order.committed
     """)
 
 

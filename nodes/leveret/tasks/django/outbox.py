@@ -6,6 +6,7 @@ import sys
 import weakref
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
@@ -17,6 +18,7 @@ from django.db.models import Q
 from leveret.task_protocol.ids import id_text
 from leveret.tasks.app.base import _apps
 from leveret.tasks.sending.outbox import OUTBOX_TABLE_NAME
+from leveret.tasks.sending.outbox.order import NOT_SERIALIZABLE
 from leveret.tasks.sending.outbox.relay import OutboxRelay
 from leveret.tasks.sending.outbox.rows import (
     Uncommitted,
@@ -24,6 +26,7 @@ from leveret.tasks.sending.outbox.rows import (
     own_rows,
     serialize_call,
     skip_conditions,
+    wanted_condition,
 )
 from leveret.tasks.sending.outbox.sender import OutboxSender
 from leveret.tasks.sending.outbox.starts import Search
@@ -32,6 +35,7 @@ from leveret.tasks.sending.outbox.table import (
     Columns,
     Row,
     Skipped,
+    Wanted,
     require_mysql_fit,
 )
 from leveret.tasks.sending.signature import Signature
@@ -71,9 +75,66 @@ def send_on_commit(
     result, text, uncommitted = serialize_call(app, task, args, kwargs, options)
     _require_fit(using, text)
     _get_sender(app, using).is_used = True
+    if uncommitted.groups:
+        database = connections[using]
+        if not database.in_atomic_block:
+            app._sender.order.wait(uncommitted.groups, way=_get_sender(app, using))
+        elif "commit" not in vars(database):  # Django has no signal before a commit
+            database.commit = partial(_commit, database)
     row = Row(OutboxCall.objects.using(using).create(call=text).pk, text)
-    transaction.on_commit(partial(_on_commit, app, using, row, uncommitted), using=using)
+    transaction.on_commit(_StoredCall(app, using, row, uncommitted), using=using)
     return result
+
+
+@dataclass
+class _StoredCall:
+    """A row of an open transaction. Django calls it after the commit."""
+
+    app: App
+    using: str
+    row: Row
+    uncommitted: Uncommitted
+
+    def before_commit(self) -> None:
+        """Put an ordered call behind all that were sent or committed since it was made."""
+        from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
+
+        way = _get_sender(self.app, self.using)
+        self.app._sender.order.wait(self.uncommitted.groups, way=way)
+        database = connections[self.using]
+        if database.vendor == "sqlite":  # it has one writer at a time
+            return
+        query = f"DELETE FROM {OUTBOX_TABLE_NAME} WHERE id = %s"  # noqa: S608 - only a name
+        if database.vendor == "postgresql":
+            query += f" AND {NOT_SERIALIZABLE}"
+        with database.cursor() as cursor:
+            cursor.execute(query, [self.row.id])
+            if cursor.rowcount:
+                moved = OutboxCall.objects.using(self.using).create(call=self.row.text)
+                self.row = Row(moved.pk, self.row.text)
+
+    def __call__(self) -> None:
+        self.uncommitted.hide_earlier_results(self.app)
+        sender = _get_sender(self.app, self.using)
+        relay = get_relay(self.app, self.using)
+        # In a test, another connection wouldn't see the rows, and would keep the database in use.
+        is_private = connections[self.using].in_atomic_block or _is_in_memory(self.using)
+        send = relay.send_all if is_private or _is_under_test() else relay.wake
+        sender.add_committed(self.uncommitted, send)
+        if self.uncommitted.draft is not None:
+            sender.finish_own(_Table(self.app, self.using), self.row)
+        send()
+
+
+def _commit(database: Any) -> None:
+    try:
+        for _, hook, _ in database.run_on_commit:
+            if isinstance(hook, _StoredCall) and hook.uncommitted.groups:
+                hook.before_commit()
+    except BaseException:
+        database.rollback()  # Django does that only for the database's own errors
+        raise
+    type(database).commit(database)
 
 
 def _require_fit(using: str, text: str) -> None:
@@ -122,17 +183,6 @@ def guard_transactions(connection: Any, **_: object) -> None:
         connection.set_autocommit = set_autocommit
         connection.chunked_cursor = chunked_cursor
         connection.close = close
-
-
-def _on_commit(app: App, using: str, row: Row, uncommitted: Uncommitted) -> None:
-    uncommitted.hide_earlier_results(app)
-    if uncommitted.draft is not None:
-        _get_sender(app, using).finish_own(_Table(app, using), row)
-    # In a test, another connection wouldn't see the rows, and would keep the database in use.
-    if _is_under_test() or connections[using].in_atomic_block or _is_in_memory(using):
-        get_relay(app, using).send_all()
-    else:
-        get_relay(app, using).wake()
 
 
 def _is_under_test() -> bool:
@@ -344,6 +394,12 @@ class _Table:
                 stack.enter_context(self._transaction())
                 rows = rows.select_for_update(skip_locked=True)
             yield next(iter(_select(rows[:1])), None)
+
+    def find(self, wanted: Wanted, limit: int | None) -> list[Row]:
+        rows = self._rows.filter(wanted_condition(wanted, _has))
+        if wanted.before is not None:
+            rows = rows.filter(pk__lt=wanted.before)
+        return _select(rows[:limit])
 
     def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
         with self._transaction():

@@ -55,6 +55,17 @@ def is_call(outgoing: OutgoingMessage) -> bool:
     return "task" in (outgoing.properties.headers or {})
 
 
+def ordered_groups(messages: Iterable[OutgoingMessage]) -> frozenset[str]:
+    """Return the message groups of the calls and runs that have an `ordered_by` key."""
+    return frozenset(
+        str(headers["x-message-group"])
+        for outgoing in messages
+        if (headers := outgoing.properties.headers)
+        and headers.get("x-group-limit") == 1
+        and "x-message-group" in headers
+    )
+
+
 class ReservedNumbers(NamedTuple):
     """The sequence numbers of a publisher that only one batch uses, from `first` up to `stop`."""
 

@@ -146,6 +146,8 @@ class Destination(StateDestination):
         """Take a planned call, and return its result object."""
         if (key := plan.complete(app)) is not None:
             self.flush()
+            order = app._sender.order
+            order.wait(order.groups_of(plan.batch))  # a key that waits for its call is taken over
             with self.waiting_for_answer(plan.batch, plan.result):
                 return unique.send_unique(app, plan.batch, key, plan.result)
         self.submit(app, plan.batch, plan.result)
@@ -155,6 +157,8 @@ class Destination(StateDestination):
         """Like `send`, for trio and asyncio."""
         if (key := plan.complete(app)) is not None:
             await self.flush_async()
+            order = app._sender.order
+            await order.wait_async(order.groups_of(plan.batch))
             async with self.awaiting_answer(plan.batch, plan.result):
                 return await unique.send_unique_async(app, plan.batch, key, plan.result)
         await self.submit_async(app, plan.batch, plan.result)

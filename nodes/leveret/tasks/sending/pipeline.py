@@ -17,7 +17,7 @@ from leveret.client.loops import current_loop
 from leveret.client.lowlevel import encode_header
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.tasks.exceptions import OperationalError, PipelineError
-from leveret.tasks.protocol.batch import is_call
+from leveret.tasks.protocol.batch import is_call, ordered_groups
 from leveret.tasks.protocol.deadlines import NO_DEADLINE, BrokerTimeout, Deadline
 from leveret.tasks.results.handles import AsyncResult, ResultSet
 from leveret.tasks.signals import after_task_publish
@@ -205,6 +205,8 @@ class Pipelined(Destination):
             super().submit(app, batch, result)
             return
         call = self._encode(batch, result)
+        if call.groups:
+            app._sender.order.wait(call.groups, way=self._buffer)
         if batch.own_ids:
             self._report()
             start = CallStart(app, batch)
@@ -221,6 +223,8 @@ class Pipelined(Destination):
             self._calls_since_checkpoint = 0
             await current_loop().sleep(0)  # a loop of calls may never have to wait
         call = self._encode(batch, result)
+        if call.groups:
+            await app._sender.order.wait_async(call.groups, way=self._buffer)
         if batch.own_ids:
             self._report()
             start = CallStart(app, batch)
@@ -258,7 +262,7 @@ class Pipelined(Destination):
             header = encode_header(outgoing.properties, outgoing.body)
             messages[index] = outgoing.with_header(header)
             size += len(header) + len(outgoing.body)
-        return BufferedCall(messages, batch.queues, size, result)
+        return BufferedCall(messages, batch.queues, size, result, ordered_groups(messages))
 
     def _add(self, call: BufferedCall) -> None:
         self._report()

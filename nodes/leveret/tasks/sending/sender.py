@@ -9,6 +9,7 @@ from leveret.tasks.config.call_options import CONNECTION_OPTIONS
 from leveret.tasks.support.async_bridge import run_cooperatively
 
 from . import unique
+from .call_order import CallOrder
 from .call_planner import plan_call
 from .defaults import CallDefaults, call_defaults
 from .destinations import OutboxRow, destination_for
@@ -40,6 +41,7 @@ class Sender:
 
     def __init__(self, app: App) -> None:
         self._app = app
+        self.order = CallOrder(app)
         self.defaults: dict[str | None, CallDefaults] = {}
         """By the task's name, or None for all unknown tasks. Use `call_defaults`."""
 
@@ -159,6 +161,8 @@ class Sender:
         Raises:
             OperationalError: the broker didn't confirm them in time.
         """
+        if groups := self.order.groups_of(batch):
+            self.order.wait(groups)
         batch.messages += sent_events(self._app, batch.messages)
         messages = tuple(batch.messages)  # the transport removes them from the batch
         notify_published = after_publish_notifier(batch)
@@ -175,6 +179,8 @@ class Sender:
 
     async def publish_async(self, batch: OutgoingBatch) -> None:
         """Publish messages from trio or asyncio code, as `publish` does."""
+        if groups := self.order.groups_of(batch):
+            await self.order.wait_async(groups)
         batch.messages += sent_events(self._app, batch.messages)
         messages = tuple(batch.messages)  # the transport removes them from the batch
         notify_published = after_publish_notifier(batch)

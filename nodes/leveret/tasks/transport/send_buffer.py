@@ -33,12 +33,13 @@ OVERFILL_MAX: Final = 10
 
 
 class BufferedCall(NamedTuple):
-    """The encoded messages of a call, their size, and the object that its caller got."""
+    """The encoded messages of a call, their size, what its caller got, and its ordered groups."""
 
     messages: list[OutgoingMessage]
     queues: list[Queue]
     size: int
     result: Any
+    groups: frozenset[str] = frozenset()
 
 
 class _Window:
@@ -49,6 +50,7 @@ class _Window:
     def __init__(self, number: int) -> None:
         self.number = number
         self.calls: list[BufferedCall] = []
+        self.groups: set[str] = set()
         self.message_count = 0
         self.size = 0
         self.batch = OutgoingBatch()
@@ -118,6 +120,7 @@ class SendBuffer:
             window.message_count = count
             window.size = size
             window.calls.append(call)
+            window.groups |= call.groups
             if self._sending is None:
                 self._send_next()
             return None
@@ -131,6 +134,13 @@ class SendBuffer:
             self._next.error = self._next.error or error
             if self._sending is None:
                 self._send_next()
+
+    def has_any(self, groups: frozenset[str]) -> bool:
+        """Return whether a call of one of these ordered groups has no outcome yet."""
+        if self.pid != os.getpid():
+            return False
+        with self.lock:
+            return any(one and one.groups & groups for one in (self._sending, self._next))
 
     def pending(self) -> tuple[OutgoingBatch, list[BufferedCall]]:
         """Return the batch that is being sent, and all calls that have no outcome yet."""

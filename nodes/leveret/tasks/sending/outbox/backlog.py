@@ -49,11 +49,9 @@ class Backlog:
             self._refusal = None
         return self._skipped
 
-    def add_leased(self, row: Row, stored: dict[str, Any], *, keeps_order: bool) -> None:
-        """Pass over another sender's row, and over the rows that must not overtake it."""
-        routes = stored.get(ROUTES_KEY, ()) if keeps_order else ()
-        old = self._skipped
-        self._skip(old._replace(ids=old.ids | {row.id}, routes=old.routes.union(routes)))
+    def add_leased(self, row: Row) -> None:
+        """Pass over another sender's row."""
+        self._skip(self._skipped.with_row(row))
 
     def add_refused(self, row: Row, stored: dict[str, Any], refusal: RowRefused) -> None:
         """Pass over all rows for the queues that have refused this one."""

@@ -17,9 +17,10 @@ from contextvars import Context
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import partial
+from functools import partial, reduce
 from hashlib import sha256
 from itertools import chain, repeat
+from operator import or_
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -39,6 +40,7 @@ from leveret.tasks.protocol.batch import (
     OutgoingBatch,
     OutgoingMessage,
     ReservedNumbers,
+    ordered_groups,
 )
 from leveret.tasks.sending.destinations import OutboxRow, destination_for
 from leveret.tasks.sending.labels import inherit_labels
@@ -53,7 +55,7 @@ from leveret.tasks.support.current import current_call
 from .caller import CallerContext
 from .stored import add_time_zones
 from .stored_messages import decode_batch, decode_request, encode_batch
-from .table import Skipped
+from .table import Skipped, Wanted
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -70,6 +72,9 @@ RESERVED_KEY: Final = "leveret_reserved"
 STARTS_KEY: Final = "leveret_starts"
 ROUTES_KEY: Final = "leveret_routes"
 """Lets a query leave out the rows for a queue that refuses them."""
+ORDER_KEY: Final = "leveret_order"
+"""Lets a query find the rows that have the same `ordered_by` key."""
+ORDER_PREFIX: Final = "ordered-by:"
 LEASE_KEY: Final = "leveret_lease"
 VHOST_KEY: Final = "leveret_vhost"
 CONTEXTS_MAX: Final = 1000
@@ -106,10 +111,14 @@ class Uncommitted(NamedTuple):
     """The part of a call that its caller keeps until its transaction ends.
 
     numbers: the numbers of the calls whose IDs may be in use, by ID.
+    id: the ID in the row's text.
+    groups: the call's ordered groups.
     """
 
     draft: Draft | None
     numbers: Mapping[str, int]
+    id: str
+    groups: frozenset[str]
 
     def hide_earlier_results(self, app: App) -> None:
         """Make this process wait for the committed calls' results, even before they are sent."""
@@ -157,6 +166,20 @@ def skip_conditions(skipped: Skipped, has: Callable[[str], Any]) -> list[Any]:
     if skipped.without_routes:
         conditions.append(has(f'"{ROUTES_KEY}": '))
     return conditions
+
+
+def wanted_condition(wanted: Wanted, has: Callable[[str], Any]) -> Any:
+    """Return the condition for the texts of wanted rows. `has` is as in `own_rows`."""
+    condition = reduce(or_, map(has, wanted.markers))
+    if wanted.before is None:
+        return condition
+    may_share_queue = reduce(or_, map(has, wanted.routes), ~has(f'"{ROUTES_KEY}": '))
+    return condition | (~has(f'"{ORDER_KEY}": ') & may_share_queue)
+
+
+def order_markers(groups: Iterable[str]) -> list[str]:
+    """Return the texts in a row that has calls of these ordered groups."""
+    return sorted(ORDER_PREFIX + _digest(group) for group in groups)
 
 
 def route_markers(messages: Iterable[OutgoingMessage]) -> list[str]:
@@ -237,12 +260,15 @@ def serialize_call(
     stored[DRAFT_KEY if row.skipped else MESSAGES_KEY] = encode_batch(batch, key)
     stored[STARTS_KEY] = _start_markers(batch)
     stored[ROUTES_KEY] = route_markers(batch.messages)
+    groups = ordered_groups(batch.messages)
+    stored[ORDER_KEY] = order_markers(groups)
     draft = None
     if None in row.skipped:  # a skipped task leaves `apply_after_commit` undecided
         stored[RESERVED_KEY] = process_tag()
         draft = own_drafts[stored[ID_KEY]] = Draft(deepcopy(call))
     _keep_context(stored[ID_KEY], batch)
-    return result, json.dumps(stored), Uncommitted(draft, batch.own_ids or {})
+    uncommitted = Uncommitted(draft, batch.own_ids or {}, stored[ID_KEY], groups)
+    return result, json.dumps(stored), uncommitted
 
 
 def _check_size(outgoing: OutgoingMessage) -> None:
@@ -339,8 +365,8 @@ def deserialize_call(text: str, app: App) -> Signature:
     call = serialization.decode(None, text.encode(), accept)
     for key in APP_KEY, MESSAGES_KEY, DRAFT_KEY, ID_KEY, RESERVED_KEY, STARTS_KEY, VHOST_KEY:
         call.pop(key, None)
-    call.pop(ROUTES_KEY, None)
-    call.pop(LEASE_KEY, None)
+    for key in ROUTES_KEY, ORDER_KEY, LEASE_KEY:
+        call.pop(key, None)
     if types := call.pop(TYPES_HEADER, None):
         call = serialization.decode(None, serialization.encode(call, "json").body, accept, types)
     add_time_zones(call)
@@ -374,7 +400,9 @@ def finish_call(app: App, text: str, require_fit: Callable[[str], None]) -> str:
         stored[MESSAGES_KEY] = build(deserialize_call(text, app))
     else:  # the arguments don't fit JSON, and their process has crashed
         stored[MESSAGES_KEY] = drafted
-    stored[ROUTES_KEY] = route_markers(decode_batch(stored[MESSAGES_KEY])[0].messages)
+    messages = decode_batch(stored[MESSAGES_KEY])[0].messages
+    stored[ROUTES_KEY] = route_markers(messages)
+    stored[ORDER_KEY] = order_markers(ordered_groups(messages))
     try:
         text = json.dumps(stored)
         require_fit(text)

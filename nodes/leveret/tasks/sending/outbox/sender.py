@@ -27,6 +27,7 @@ from leveret.tasks.protocol.batch import (
     refresh_delays,
 )
 from leveret.tasks.protocol.stored_errors import exception_to_dict
+from leveret.tasks.sending.call_order import CommittedCall, sending_outbox
 from leveret.tasks.sending.message_groups import GROUP_HEADER
 from leveret.tasks.sending.own_ids import numbers_in
 from leveret.tasks.sending.unique import send_unique
@@ -34,7 +35,7 @@ from leveret.tasks.support.public_data import printable
 from leveret.tasks.transport.publish_planner import UnsendableCall
 from leveret.tasks.transport.revocations import release
 
-from . import leases, log
+from . import leases, log, order
 from .backlog import Backlog, RowRefused, is_refusal
 from .reusable_thread import ReusableThread
 from .rows import (
@@ -43,6 +44,7 @@ from .rows import (
     MESSAGES_KEY,
     RESERVED_KEY,
     Draft,
+    Uncommitted,
     announce,
     finish_call,
     own_drafts,
@@ -50,7 +52,7 @@ from .rows import (
 from .slow_sends import SLOW_SENDS_MAX, SlowSend, SlowSends
 from .stored import own_numbers
 from .stored_messages import decode_batch, encode_batch, with_reply_to
-from .table import Columns, OutboxTable, Row
+from .table import NOTHING_SKIPPED, Columns, OutboxTable, Row, Skipped, Wanted
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -99,6 +101,7 @@ class OutboxSender:
         self._adopted: deque[Draft] = deque(maxlen=CONTEXTS_MAX)
         self._undeleted: _Attempt | None = None
         self._backlog = Backlog()
+        self._sent_by_others = order.SentByOthers(app._sender.order, self)
         self._thread = ReusableThread()
         self._slow: SlowSends[Outcome[_Attempt]] = SlowSends()
         self._late_outcomes: dict[Row, Future[Outcome[_Attempt]]] = {}
@@ -114,27 +117,39 @@ class OutboxSender:
         Raises:
             OperationalError: the broker didn't confirm the call.
         """
-        while not self._send_oldest(table):
-            if not self._slow:
-                self._crashed_callers.clear()
-                self._late_outcomes.clear()  # another sender has taken their rows
-                self._backlog.end_round()
-                return False
-            self._slow.wait(table)
-        return True
+        token = sending_outbox.set(self)
+        try:
+            while not self._send_oldest(table):
+                if not self._slow:
+                    self._crashed_callers.clear()
+                    self._late_outcomes.clear()  # another sender has taken their rows
+                    self._backlog.end_round()
+                    return False
+                self._slow.wait(table)
+            return True
+        finally:
+            sending_outbox.reset(token)
+
+    def add_committed(self, call: Uncommitted, wake: Callable[[], None]) -> None:
+        """Keep the process's later calls from overtaking one. `wake` has the rows sent."""
+        if call.groups:
+            self._app._sender.order.add(CommittedCall(call.id, call.groups, self, wake))
 
     def _send_oldest(self, table: OutboxTable) -> bool:
         """Like `send_one`, but return False as soon as only stuck rows are left."""
+        waiting = NOTHING_SKIPPED  # the rows whose keys are in older ones
         while True:
             if self._slow and self._finish_slow_send(table):
                 return True
             urgent_id = None
             sending = None
+            awaited = None
             if self._undeleted is None:
                 with suppress(KeyError):
                     urgent_id = self.urgent_ids.pop()
             try:
-                with self._oldest(table, urgent_id) as row:
+                with self._oldest(table, urgent_id, waiting) as row:
+                    self._sent_by_others.check(partial(self._find_unsent, table))
                     if urgent_id is not None and not (
                         row and row.id == urgent_id and _may_pass(row)
                     ):
@@ -144,15 +159,21 @@ class OutboxSender:
                     self.is_used = True
                     stored = _parse(row)
                     if leases.is_leased(stored) and not self._is_undeleted(row):
-                        self._backlog.add_leased(row, stored, keeps_order=not _may_pass(row))
+                        self._backlog.add_leased(row)
                         continue
                     if MESSAGES_KEY in stored:
-                        sending = self._start_sending(table, row, stored)
-                        if sending is None:
-                            return True
+                        if (awaited := self._awaited_rows(table, row, stored)) is None:
+                            sending = self._start_sending(table, row, stored)
+                            if sending is None:
+                                return True
                     elif table.sqlite_file and not self._may_have_finisher(stored):
                         self._replace(table, row, partial(self._finished_columns, table, row))
                         continue
+                if awaited is not None:
+                    # The older row's sender may have finished, and passed over this locked one.
+                    if table.sqlite_file is not None or table.find(awaited, 1):
+                        waiting = waiting.with_row(row, awaited.markers)
+                    continue
                 if sending is not None:
                     if sending.kept is not None:
                         self._add_slow_send(table, stored, sending)
@@ -169,6 +190,21 @@ class OutboxSender:
             gate = sqlite.closed_gate(table.sqlite_file) if table.sqlite_file else nullcontext()
             with gate:
                 table.replace(row, partial(self._finished_columns, table, row))
+
+    def _awaited_rows(self, table: OutboxTable, row: Row, stored: _Stored) -> Wanted | None:
+        """Return the query for the rows that a finished row must wait for, if there are any."""
+        if (markers := order.markers_of(stored)) and not self._is_undeleted(row):
+            wanted = order.predecessors(row, stored, markers)
+            # SQLite has one sender at a time, so there the oldest row is really the oldest.
+            is_oldest = table.sqlite_file and not self._deferred.has_left_out_rows
+            if not is_oldest and self._find_unsent(table, wanted, 1):
+                return wanted
+        return None
+
+    def _find_unsent(self, table: OutboxTable, wanted: Wanted, limit: int) -> list[Row]:
+        if not table.sqlite_file:
+            return table.find(wanted, limit)
+        return [one for one in table.find(wanted, None) if not self._deferred.is_done(one)][:limit]
 
     def finish_own(self, table: OutboxTable, row: Row) -> None:
         """Finish a draft right after its commit. If that fails, a sender will do it."""
@@ -218,12 +254,14 @@ class OutboxSender:
         return False
 
     @contextmanager
-    def _oldest(self, table: OutboxTable, first_id: int | None) -> Generator[Row | None]:
+    def _oldest(
+        self, table: OutboxTable, first_id: int | None, waiting: Skipped
+    ) -> Generator[Row | None]:
         after = None if first_id is None else first_id - 1
         lock = nullcontext() if table.sqlite_file is None else self._sqlite_lock
         oldest = partial(self._deferred.oldest, table) if table.sqlite_file else table.oldest
         with lock:
-            with oldest(after, self._slow.add_to(self._backlog.skipped())) as row:
+            with oldest(after, self._slow.add_to(self._backlog.skipped().joined(waiting))) as row:
                 yield row
             self._undeleted = None
 
@@ -324,6 +362,7 @@ class OutboxSender:
 
     def _announce(self, stored: _Stored, outcome: Future[Outcome[_Attempt]]) -> None:
         if ID_KEY in stored:
+            self._app._sender.order.remove(stored[ID_KEY])
             announce(self._app, stored[ID_KEY], _attempt_of(outcome).messages)
 
     def _send(self, row: Row, stored: _Stored) -> _Attempt:

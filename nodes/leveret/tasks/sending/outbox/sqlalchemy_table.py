@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
-from sqlalchemy import URL, ColumnElement, Connection, Engine, Table, event, inspect
+from sqlalchemy import URL, ColumnElement, Connection, Engine, Table, event, inspect, literal_column
 from sqlalchemy.exc import SQLAlchemyError, StatementError
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool, QueuePool, StaticPool
@@ -18,9 +18,10 @@ from sqlalchemy.util import await_only
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 
 from . import log
-from .rows import own_rows, skip_conditions
+from .order import NOT_SERIALIZABLE
+from .rows import own_rows, skip_conditions, wanted_condition
 from .sender import OutboxSender
-from .table import NOTHING_SKIPPED, Columns, Row, Skipped, require_mysql_fit
+from .table import NOTHING_SKIPPED, Columns, Row, Skipped, Wanted, require_mysql_fit
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -125,6 +126,24 @@ class Database:
             quote = connection.dialect.identifier_preparer.quote
             name = ".".join(quote(part) for part in (self.schema, self.definition.name) if part)
             require_mysql_fit(text, name, lambda sql: connection.exec_driver_sql(sql).one(), copies)
+
+    def move_to_end(self, connection: Connection, row: Row) -> Row:
+        """Give a row of the connection's open transaction a new ID, and return it."""
+        dialect = connection.dialect
+        if dialect.name not in ("postgresql", *_MYSQL):  # SQLite has one writer at a time
+            return row
+        with suppress(NotImplementedError):
+            if dialect.detect_autocommit_setting(connection.connection):  # type: ignore[arg-type]  # it passes attributes on
+                return row
+        table = self.definition
+        delete = table.delete().where(table.c.id == row.id)
+        if dialect.name == "postgresql":
+            delete = delete.where(literal_column(NOT_SERIALIZABLE))
+        if not connection.execute(delete).rowcount:
+            return row
+        with _hidden_parameters():
+            inserted: Any = connection.execute(table.insert().values(call=row.text))
+        return Row(inserted.inserted_primary_key[0], row.text)
 
     def send_one(self) -> bool:
         """Send the oldest pending call. Return False if there is none."""
@@ -254,6 +273,14 @@ class EngineTable:
             if connection.dialect.name == "sqlite":
                 stack.close()
             yield None if found is None else Row(found.id, found.call)
+
+    def find(self, wanted: Wanted, limit: int | None) -> list[Row]:
+        has = partial(self._table.c.call.contains, autoescape=True)
+        query = self._database.oldest_row().where(wanted_condition(wanted, has)).limit(limit)
+        if wanted.before is not None:
+            query = query.where(self._table.c.id < wanted.before)
+        with self._transaction() as connection:
+            return [Row(found.id, found.call) for found in connection.execute(query)]
 
     def _matches(self, row: Row) -> ColumnElement[bool]:
         columns = self._table.c

@@ -126,6 +126,17 @@ class DeferredChanges:
         self._store.execute("BEGIN")  # committed only if the database can't take the change now
         self._store.execute("REPLACE INTO changes VALUES (?, ?, ?)", values)
 
+    @property
+    def has_left_out_rows(self) -> bool:
+        """Whether unsent rows may be older than the one that `oldest` has yielded."""
+        return self._left_out != NOTHING_SKIPPED
+
+    def is_done(self, row: Row) -> bool:
+        """During `oldest`, return whether a row of the table is sent, or has failed for good."""
+        found = self._store.execute("SELECT columns FROM changes WHERE id = ? AND call = ?", row)
+        changes = [json.loads(text) for (text,) in found]
+        return any(not columns or "error" in columns for columns in changes)
+
     def _find(self, table: OutboxTable, store: sqlite3.Connection, after: int | None) -> Row | None:
         query = "SELECT columns FROM changes WHERE id = ? AND call = ?"
         if after is not None:

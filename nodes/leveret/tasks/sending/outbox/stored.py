@@ -2,6 +2,7 @@
 
 - A row may be only a signature in JSON. `finish_call` builds its messages, as for a draft.
 - A row without an ID has had its `after_task_publish` already.
+- A row may not list its `ordered_by` keys: see `order.py`.
 - A row without a virtual host names no broker: see `own_rows`.
 """
 

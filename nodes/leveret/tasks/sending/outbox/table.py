@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -24,7 +24,7 @@ class Row(NamedTuple):
 class Skipped(NamedTuple):
     """The rows that a query leaves out.
 
-    routes: see `route_markers`.
+    routes: see `route_markers` and `order_markers`.
     without_routes: whether that includes all rows that don't list their routes.
     """
 
@@ -32,8 +32,30 @@ class Skipped(NamedTuple):
     routes: frozenset[str] = frozenset()
     without_routes: bool = False
 
+    def with_row(self, row: Row, routes: Iterable[str] = ()) -> Skipped:
+        """Leave out a further row, and all that have one of these texts."""
+        return self._replace(ids=self.ids | {row.id}, routes=self.routes.union(routes))
+
+    def joined(self, other: Skipped) -> Skipped:
+        """Leave out the rows of both."""
+        without_routes = self.without_routes or other.without_routes
+        return Skipped(self.ids | other.ids, self.routes | other.routes, without_routes)
+
 
 NOTHING_SKIPPED: Final = Skipped()
+
+
+class Wanted(NamedTuple):
+    """The rows that a query for ordered calls finds.
+
+    markers: see `order_markers`.
+    before: if given, only rows with a lower ID count.
+    routes: the texts by which it also finds rows that don't list their keys.
+    """
+
+    markers: Sequence[str]
+    before: int | None = None
+    routes: Sequence[str] = ()
 
 
 class OutboxTable(Protocol):
@@ -50,6 +72,9 @@ class OutboxTable(Protocol):
         self, after: int | None = None, skipped: Skipped = NOTHING_SKIPPED
     ) -> AbstractContextManager[Row | None]:
         """Lock the oldest pending row for the block, if the database has row locks."""
+
+    def find(self, wanted: Wanted, limit: int | None) -> list[Row]:
+        """Return pending rows, also those that other senders have locked."""
 
     def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
         """In one transaction, delete the row, and insert the columns that `change` returns.
