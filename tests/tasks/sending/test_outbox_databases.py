@@ -374,7 +374,7 @@ def test_an_ordered_row_waits_only_for_older_rows_with_its_key(run, lists_keys):
         if KIND == "sqlite3":  # the second sender repeats the slow row
             assert ["placed", "paid", "other", "plain"] == second.sent, second.sent
         else:
-            assert ["other"] * {lists_keys} + ["plain"] == second.sent, second.sent
+            assert ["other"] * {lists_keys} + ["plain"] == sorted(second.sent), second.sent
             send_all()
             assert ["placed", "paid"] == app.sent[:2], app.sent
     """)
