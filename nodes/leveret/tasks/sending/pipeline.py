@@ -24,6 +24,7 @@ from leveret.tasks.signals import after_task_publish
 from leveret.tasks.support.async_bridge import STEPS_PER_CHECKPOINT, await_future
 from leveret.tasks.transport.send_buffer import BufferedCall, SendBuffer
 
+from . import chosen_ids
 from .destinations import Destination, current_destination, destination_for
 from .message_builder import send_after_publish, sent_events
 from .own_ids import CallStart
@@ -115,6 +116,7 @@ class Pipelined(Destination):
         self._buffer = SendBuffer(self._on_sent, self._on_failure)
         self._confirmed: deque[list[OutgoingMessage]] = deque()
         """The messages whose `after_task_publish` is due."""
+        self._unchecked_starts: list[chosen_ids.StartWithChosenId] = []
         self._failure: PipelineError | None = None
         self._is_closing = False
         """Whether the block is ending. Calls of other threads then wait for their own confirms."""
@@ -147,6 +149,8 @@ class Pipelined(Destination):
         finally:
             self._end()
         self._report(error)
+        if error is None:
+            self._check_starts()
 
     async def close_async(self, error: BaseException | None) -> None:
         """Like `close`. Even a cancelled block waits, because its calls have returned."""
@@ -165,6 +169,8 @@ class Pipelined(Destination):
         finally:
             self._end()
         self._report(error)
+        if error is None:
+            await self._check_starts_async()
 
     def _explain_wait(self, error: BaseException) -> None:
         if self._buffer.pid == os.getpid() and (calls := self._buffer.pending()[1]):
@@ -291,10 +297,25 @@ class Pipelined(Destination):
     def flush(self, deadline: Deadline = NO_DEADLINE) -> None:
         self._drain(deadline)
         self._report()
+        self._check_starts()
 
     async def flush_async(self) -> None:
         await self._buffer.drain_async()
         self._report()
+        await self._check_starts_async()
+
+    def _check_starts(self) -> None:
+        if starts := self._take_unchecked_starts():
+            chosen_ids.check(starts, self._thread_transport())
+
+    async def _check_starts_async(self) -> None:
+        if starts := self._take_unchecked_starts():
+            await chosen_ids.check_async(starts, self._loop_transport())
+
+    def _take_unchecked_starts(self) -> list[chosen_ids.StartWithChosenId]:
+        starts = self._unchecked_starts[:]
+        del self._unchecked_starts[: len(starts)]  # the sending thread may have added more
+        return starts
 
     def _drain(self, deadline: Deadline) -> None:
         if not self._buffer.drain(self._thread_transport, deadline):
@@ -307,6 +328,7 @@ class Pipelined(Destination):
 
     def _on_sent(self, batch: OutgoingBatch) -> None:
         self._app._results.take_pending_states(batch.confirmed_messages())
+        self._unchecked_starts.extend(chosen_ids.starts_with_used_ids(batch.confirmed_messages()))
         if after_task_publish.receivers:
             self._confirmed.append(list(batch.confirmed_messages()))
 

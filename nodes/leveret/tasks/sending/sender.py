@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from leveret.tasks.config.call_options import CONNECTION_OPTIONS
 from leveret.tasks.support.async_bridge import run_cooperatively
 
-from . import unique
+from . import chosen_ids, unique
 from .call_order import CallOrder
 from .call_planner import plan_call
 from .defaults import CallDefaults, call_defaults
@@ -176,6 +176,8 @@ class Sender:
                 (transport or self._app._transports.for_thread()).send(batch)
         self._app._results.take_pending_states(messages)
         notify_published()
+        if (starts := chosen_ids.starts_with_used_ids(messages)) and not batch.is_committed:
+            chosen_ids.check(starts, transport or self._app._transports.for_thread())
 
     async def publish_async(self, batch: OutgoingBatch) -> None:
         """Publish messages from trio or asyncio code, as `publish` does."""
@@ -194,3 +196,5 @@ class Sender:
                 await self._app._transports.for_loop().send_async(batch)
         self._app._results.take_pending_states(messages)
         notify_published()
+        if (starts := chosen_ids.starts_with_used_ids(messages)) and not batch.is_committed:
+            await chosen_ids.check_async(starts, self._app._transports.for_loop())
