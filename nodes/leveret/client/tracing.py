@@ -141,22 +141,6 @@ def traceparent() -> str:
 
 
 @contextmanager
-def continued(parent: str, name: str) -> Generator[None]:
-    """Run a block in the trace `parent`. After `instrument()`, the block gets its own span.
-
-    Examples:
-        >>> with continued(traceparent(), "step"):
-        ...     pass
-    """
-    with extracted({"traceparent": parent}):
-        if tracer is None:
-            yield
-        else:
-            with tracer.start_as_current_span(name):
-                yield
-
-
-@contextmanager
 def processing(message: BaseMessage, queue: str) -> Generator[None]:
     """Continue the publisher's trace in a block that handles a message from `queue`.
 

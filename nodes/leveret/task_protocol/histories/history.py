@@ -108,6 +108,8 @@ class History:
         """The last position at which a worker without a marker may have begun a function, or -1.
 
         It is None as long as the run's first worker, which writes no marker, may have died."""
+        self.clock_read_position = -1
+        """The last position at which the code has read the clock, where no step shows that."""
         self.lost_workers: list[Record] = []
         """A record of each worker that may have died. Only the worker that reads the queue knows
         them."""
@@ -403,6 +405,8 @@ class History:
             case Released():
                 begun = record.begun_below - 1
                 self.released_position = int(max(self.last_begun_position(()), begun))
+                read = record.clock_read_below - 1
+                self.clock_read_position = max(self.clock_read_position, read)
             case Ended() if self.end_record is None and record.reopen_count == self.reopen_count:
                 record.position = self._event_count
                 self.end_record = record
@@ -459,6 +463,7 @@ class History:
         self.set_aside = {}
         self.has_old_records = not record.format
         self.delivered_position = -1
+        self.clock_read_position = -1
         self.stopped_steps = set()
         self.reopened_children = set()
         self._start_new_epoch()
@@ -509,6 +514,7 @@ class History:
         self.retry_count += 1
         self.has_timeout = False
         self.continued_ms = retry.at_ms
+        self.clock_read_position = min(self.clock_read_position, first.after - 1)
         self._start_new_epoch()
         for name in renewed_names:
             self.keys.renew(name, self.epoch)

@@ -428,6 +428,8 @@ class Released(Record):
 
     begun_below: int = 0
     """Before, this may have happened at the positions below this one."""
+    clock_read_below: int = 0
+    """The code may have read the clock at the positions below this one, without a step."""
 
 
 class WorkerMarker(Record):

@@ -23,7 +23,15 @@ _STRING_HEADERS: Final = (
     *("values", "non_defaults", "borrowed_keys", "labels"),
     *("fair_group", "limits", "parent_limits"),
 )
-_INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format", "expires_ms")
+_INTEGER_HEADERS: Final = (
+    "at_ms",
+    "after",
+    "due_ms",
+    "tries",
+    "format",
+    "expires_ms",
+    "clock_read",
+)
 _HEADER_TYPES: Final = dict.fromkeys(_STRING_HEADERS, str) | dict.fromkeys(_INTEGER_HEADERS, int)
 """All headers, in the order in which they are written."""
 _CORRELATION_ID: Final = "correlation_id"
@@ -118,7 +126,7 @@ _FIELDS_BY_TYPE: Final[dict[type[Record], _Fields]] = {
     },
     records.IdFreed: _NOTICE_FIELDS,
     records.Expired: _NOTICE_FIELDS,
-    records.Released: {"begun_below": "after"},
+    records.Released: {"begun_below": "after", "clock_read_below": "clock_read"},
     records.WorkerMarker: {
         "is_shared": _Flag("name", "shared"),
         "has_first_worker_died": _Flag("after", 1),

@@ -10,7 +10,7 @@ See docs/guides/workflows.md.
 """
 
 from .context import StepContext, current_step
-from .errors import Cancelled, Mismatch, NoAnswer, RunEnded, TimedOut, UnknownRun
+from .errors import Cancelled, Mismatch, NoAnswer, RunEnded, StepCancelled, TimedOut, UnknownRun
 from .flow import Flow, Lock, StepCaller
 from .nursery import Nursery
 from .workflow import Run, Workflow
@@ -25,6 +25,7 @@ __all__ = [
     "Run",
     "RunEnded",
     "StepCaller",
+    "StepCancelled",
     "StepContext",
     "TimedOut",
     "UnknownRun",

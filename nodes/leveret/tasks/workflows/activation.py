@@ -54,7 +54,6 @@ from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.execution.runner import unstorable_result_error
-from leveret.tasks.execution.validation import convert_arguments
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support import tenants
 from leveret.tasks.support.frames import clear_frames
@@ -273,7 +272,7 @@ class WorkflowActivation:
                 await self._release()
 
     async def _record_release(self) -> None:
-        """Record where functions may have begun unrecorded.
+        """Record where functions may have begun unrecorded, and where the code has read the clock.
 
         `flow.version` needs to know, because old code may have passed its line there.
         """
@@ -281,8 +280,10 @@ class WorkflowActivation:
         begun = self._history.last_begun_position()
         if reader.has_unrecorded_work:
             begun = self._replay.scheduler.record_number
-        if begun != self._history.released_position:
+        read = self._replay.unrecorded_clock_position(is_paused=self._pause_error is not None)
+        if begun != self._history.released_position or read is not None:
             released = Released(begun_below=int(begun) + 1)
+            released.clock_read_below = 0 if read is None else read + 1
             await self._writer.write(released, *reader.markers.for_release())
 
     def _new_replay(self) -> Replay:
@@ -341,7 +342,7 @@ class WorkflowActivation:
                 f"{WORKER_CRASHES_MAX} workers in a row died while they were executing this run"
             )
         else:
-            self._replay.direct_sends.may_send = True
+            self._begin_new_code()
             await self._replay_new_records()
         if self._is_still_stuck():
             handled = list(self._wakeups)
@@ -360,6 +361,17 @@ class WorkflowActivation:
             return await self._pause(self._pause_error)
         result = None if self._pause_error else self._replay.scheduler.result
         return await self._finish_run(result or Error(Cancelled(CANCELLED_MESSAGE)))
+
+    def _begin_new_code(self) -> None:
+        """Prepare the replay with which this worker continues the run."""
+        history = self._history
+        follows_crash = self.reader.follows_crash
+        may_have_run = history.steps or history.may_be_listed or history.direct_sends
+        if not (may_have_run or history.last_begun_position() >= 0):
+            # Earlier workers have only seen the run wait for its place, or have restarted it.
+            history.delivered_position = -1
+        self._replay.direct_sends.may_send = True
+        self._replay.clock.allow_readings(follows_crash=follows_crash)
 
     async def _take_key(self) -> bool:
         """Return whether it is a reopened run's turn. A later run may have taken its key."""
@@ -893,9 +905,7 @@ class WorkflowActivation:
             await self._writer.refuse(query, f"has no query {query.name!r} (it has: {known})")
         else:
             try:
-                handler = handlers[query.name]
-                args, _ = convert_arguments(handler, self._replay.decode_for_code(query), {})
-                value = handler(*args)
+                value = self._replay.answer_query(query)
             except Exception as error:  # noqa: BLE001 - raised by the user's query function
                 value = error
             await self._writer.reply(query, value)

@@ -34,7 +34,7 @@ from leveret.tasks.support.current import current_call
 
 from . import calls, messages
 from .context import StepContext, running_function
-from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, as_exception
+from .errors import CANCELLED_MESSAGE, Cancelled, StepCancelled, TimedOut, as_exception
 from .scheduler import Step
 from .writer import RunWriter
 
@@ -109,6 +109,8 @@ class Attempt:
         self._should_stop = step.is_cancelled
         self._trio_token = trio.lowlevel.current_trio_token()
         remaining_s = (step.options.deadline_ms(step.opened_ms) - messages.now_ms()) / 1000
+        if step.options.timeout_s == 0:  # it has run out, so the function must not begin
+            remaining_s = 0
         self._deadline = trio.current_time() + remaining_s
         self._scope = trio.CancelScope(deadline=self._deadline)
         workflow, run_id = names.split_history_queue_name(writer.run)
@@ -239,6 +241,10 @@ class Attempt:
             await trio.lowlevel.checkpoint_if_cancelled()
             try:
                 value = await self._call_function()
+            except Cancelled as error:
+                if self._should_stop or self.is_withdrawn:
+                    raise
+                raise StepCancelled(f"the step {self._step.name} has raised {error!r}") from error
             except BaseException as error:
                 if isinstance(error, Exception | SystemExit) or _is_trio_cancellation(error):
                     raise
@@ -339,7 +345,7 @@ class Attempt:
             error = self._stop_error()
         if error is None:
             return states.SUCCESS, results[0]
-        if isinstance(error, Cancelled):
+        if isinstance(error, Cancelled) and self._should_stop:
             return states.REVOKED, error
         return states.RETRY if self._will_retry(error) else states.FAILURE, error
 

@@ -22,6 +22,10 @@ class Cancelled(Exception):
     this one."""
 
 
+class StepCancelled(CeleryError):
+    """The child run, task or function that a step has awaited was cancelled, but not this run."""
+
+
 class TimedOut(CeleryError, TimeoutError):
     """A step or a run took longer than its time-out."""
 

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextvars import Context, copy_context
+from copy import copy
 from datetime import UTC, datetime
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, lru_cache, partial, wraps
 from itertools import islice, takewhile
-from random import Random
+from random import Random, SystemRandom
 from traceback import walk_stack
 from types import CodeType
 from typing import (
@@ -22,6 +25,7 @@ from typing import (
     ParamSpec,
     Protocol,
     TypeVar,
+    cast,
     overload,
 )
 from uuid import UUID
@@ -37,15 +41,16 @@ from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
 from leveret.tasks.support.introspection import signature_of
 
-from . import calls
+from . import calls, messages
 from .conditions import Mutex
+from .context import running_function
 from .errors import Cancelled, Mismatch
 from .misfits import convert_or_pause, keep_plain
-from .nursery import BranchGroup, Nursery, returns_coroutine
+from .nursery import BranchGroup, Nursery
 from .options import Duration, ErrorClasses, StepOptions, to_seconds
 from .progress import progress_info
 from .replay import Replay
-from .scheduler import NextKey, Step, StepKind, suspend_branch
+from .scheduler import NextKey, SignalHandler, Step, StepKind, suspend_branch
 from .signal_filter import SignalFilter, is_wrong_call
 
 if TYPE_CHECKING:
@@ -133,6 +138,18 @@ class WorkflowDefinition:
         return self.function(*typed_args, **typed_kwargs)
 
 
+def _must_be_awaited[F: Callable[..., Coroutine[Any, Any, Any]]](method: F) -> F:
+    """Let a method pause the run if the code forgets to await the coroutine that it returns."""
+
+    @wraps(method)
+    def watched(self: StepCaller, /, *args: Any, **kwargs: Any) -> Any:
+        coroutine = method(self, *args, **kwargs)
+        self._scheduler.watch_coroutine(coroutine, f"flow.{method.__name__}", sys._getframe(1))
+        return coroutine
+
+    return cast("F", inspect.markcoroutinefunction(watched))
+
+
 class StepCaller:
     """Starts steps with certain options. `Flow.with_options` returns one."""
 
@@ -156,39 +173,54 @@ class StepCaller:
     def call[**P, T](
         self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> StepCall[T]: ...
-    @returns_coroutine
+    @_must_be_awaited
     def call(self, function: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         """Run a function, a task, a signature or a workflow as a step, and return its result.
 
         A function runs in the worker of the run, and gets a copy of the arguments.
         """
-        return self._call(calls.snapshot(function, args, kwargs), self._take_key_name())
+        return self._call(
+            self._snapshot(function, args, kwargs), self._take_key_name(), copy_context()
+        )
 
-    @returns_coroutine
+    @_must_be_awaited
     def call_asyncio[**P, T](
         self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> StepCall[T]:
         """Run an `async def` on asyncio as a step. All such steps of a worker share one loop."""
-        call = calls.snapshot(function, args, kwargs)
-        return self._call(call, self._take_key_name(), on_asyncio=True)
+        call = self._snapshot(function, args, kwargs)
+        return self._call(call, self._take_key_name(), copy_context(), on_asyncio=True)
 
-    async def start[**P](
+    @_must_be_awaited
+    def start[**P](
         self, workflow: TypedWorkflow[P, Any], /, *args: P.args, **kwargs: P.kwargs
-    ) -> RunHandle:
+    ) -> StepCall[RunHandle]:
         """Start an independent run as a step, and return it without waiting for its result."""
+        return self._start(workflow, args, kwargs, copy_context())
+
+    async def _start(
+        self, workflow: object, args: tuple[Any, ...], kwargs: dict[str, Any], context: Context
+    ) -> RunHandle:
         if not isinstance(workflow, WorkflowDefinition):
             raise TypeError(f"flow.start takes a workflow, not {workflow!r}")
         workflow.check(args, kwargs)
-        call = calls.snapshot(workflow, args, kwargs)
+        call = self._snapshot(workflow, args, kwargs)
         name = f"start {workflow.name}"
         arguments = calls.arguments_text(call)
         self._check_keys(name, arguments.whole)
         run_id = await self._await_step(
-            "send", name, call=call, arguments=arguments.digests(), function=_function_of(workflow)
+            "send",
+            name,
+            call=call,
+            context=context,
+            arguments=arguments.digests(),
+            function=_function_of(workflow),
         )
         return workflow.run(run_id)
 
-    async def _call(self, call: calls.BoundCall, key_name: str, *, on_asyncio: bool = False) -> Any:
+    async def _call(
+        self, call: calls.BoundCall, key_name: str, context: Context, *, on_asyncio: bool = False
+    ) -> Any:
         target: Any = call.func
         former_name = calls.short_name(target)
         if isinstance(target, Signature) and target.subtask_type is None:
@@ -216,17 +248,25 @@ class StepCaller:
             name,
             key_name,
             call=call,
+            context=context,
             qualname=qualname,
             former_name=former_name,
             arguments=arguments.digests(),
             function=_function_of(target),
             on_asyncio=on_asyncio,
         )
+        if kind == "function" and self._options.total_timeout_s is not None:
+            step.opened_ms = self._replay.clock.begin_timeout_ms()
         step.borrowed_keys = self._borrow_keys(step, arguments.whole)
         value = await suspend_branch(step)
         subject = f"the result of step {step.step_id} ({name})"
         convert = partial(self._convert_result, step, target, value, subject)
         return await convert_or_pause(self._replay, subject, convert)
+
+    def _snapshot(self, function: object, args: Any, kwargs: dict[str, Any]) -> calls.BoundCall:
+        call = calls.snapshot(function, args, kwargs)
+        self._scheduler.check_awaited(call)
+        return call
 
     def _convert_result(self, step: Step, target: object, value: object, subject: str) -> Any:
         on_misfit = partial(keep_plain, self._replay, step.step_id, subject)
@@ -296,7 +336,6 @@ class StepCaller:
             key_name = self._key_name()
         step = Step(self._scheduler.next_step_id(), kind, name, key_name=key_name, **fields)
         step.options = self._options
-        step.opened_ms = max(self._replay.now_ms, self._replay.history.continued_ms)
         return step
 
     def _await_step(self, kind: StepKind, name: str, **fields: Any) -> Awaitable[Any]:
@@ -375,8 +414,8 @@ class Flow(StepCaller):
         """
         backoff_s = to_seconds(backoff)
         options = StepOptions(
-            timeout_s=to_seconds(timeout),
-            total_timeout_s=to_seconds(total_timeout),
+            timeout_s=self._remaining_s(timeout),
+            total_timeout_s=self._remaining_s(total_timeout),
             heartbeat_timeout_s=to_seconds(heartbeat_timeout),
             retries=retries,
             backoff_s=backoff_s,
@@ -389,6 +428,12 @@ class Flow(StepCaller):
             name=name,
         )
         return StepCaller(self._workflow, self._replay, options)
+
+    def _remaining_s(self, duration: Duration | None) -> float | None:
+        """Return the seconds of a wait, which may have run out. Before 3.0, that was an error."""
+        if duration is None:
+            return None
+        return to_seconds(duration, may_be_over=self._replay.follows_current_rules())
 
     # For calls of different types, mypy would infer `object` in place of their union.
     @overload
@@ -494,6 +539,7 @@ class Flow(StepCaller):
     async def gather[T](
         self, *calls: Awaitable[T], limit: int | None = None, return_exceptions: bool
     ) -> list[T | Exception]: ...
+    @_must_be_awaited
     async def gather(
         self, *calls: Awaitable[Any], limit: int | None = None, return_exceptions: bool = False
     ) -> list[Any]:
@@ -515,6 +561,7 @@ class Flow(StepCaller):
     ) -> tuple[int, T1 | T2 | T3]: ...
     @overload
     async def first[T](self, call: Awaitable[T], /, *others: Awaitable[T]) -> tuple[int, T]: ...
+    @_must_be_awaited
     async def first(self, call: Awaitable[Any], /, *others: Awaitable[Any]) -> tuple[int, Any]:
         """Run calls concurrently, and return the index and the result of the first that ends.
 
@@ -522,6 +569,7 @@ class Flow(StepCaller):
         """
         return await BranchGroup(self._scheduler, (call, *others)).first()
 
+    @_must_be_awaited
     async def shield[T](self, call: Awaitable[T], /) -> T:
         """Run a call that only a forced cancel can stop, such as a refund, and return its result.
 
@@ -530,12 +578,33 @@ class Flow(StepCaller):
         result: T = await BranchGroup(self._scheduler, (call,)).shield()
         return result
 
+    @_must_be_awaited
     async def sleep(self, seconds: Duration) -> None:
-        """Wait for the given number of seconds, at most ten years.
+        """Wait for the given number of seconds, at most ten years. A negative time is over at once.
 
         A sleeping run doesn't occupy any worker's memory.
         """
-        await self._await_step("sleep", "sleep", seconds=to_seconds(seconds))
+        await self._await_step("sleep", "sleep", seconds=self._remaining_s(seconds))
+
+    @_must_be_awaited
+    async def sleep_until(self, time: datetime) -> None:
+        """Wait until a time, at most ten years ahead. If it has passed, this returns at once.
+
+        Raises:
+            TypeError: `time` is no `datetime`.
+            ValueError: it has no time zone, or is too far ahead.
+        """
+        if not isinstance(time, datetime):
+            raise TypeError(
+                f"flow.sleep_until takes a datetime, not {time!r}. For a duration, use flow.sleep"
+            )
+        if time.utcoffset() is None:
+            raise ValueError(
+                f"flow.sleep_until needs a time zone, because workers may differ in theirs: {time}"
+            )
+        until_ms = math.ceil(time.timestamp() * 1000)
+        to_seconds((until_ms - self._replay.clock.peek_ms()) / 1000, may_be_over=True)
+        await self._await_step("sleep", "sleep", until_ms=until_ms)
 
     @overload
     async def wait_for[T](
@@ -561,6 +630,7 @@ class Flow(StepCaller):
         timeout: Duration | None = None,  # noqa: ASYNC109 - as below
         as_type: object = ...,
     ) -> Any: ...
+    @_must_be_awaited
     async def wait_for(
         self,
         signal: str,
@@ -574,7 +644,7 @@ class Flow(StepCaller):
         A signal that doesn't fit is set aside, unless the workflow catches the `ValidationError`.
         """
         name = f"wait for {signal}"
-        seconds = to_seconds(timeout)
+        seconds = self._remaining_s(timeout)
         step = self._new_step("signal", name, signal=signal, seconds=seconds)
         location = None if as_type is Any else self._location()
         step.signal_filter = SignalFilter(self._replay, as_type, location)
@@ -590,6 +660,7 @@ class Flow(StepCaller):
         lines = ((frame.f_code, frame.f_lineno) for frame in own)
         return self._scheduler.running_branch.branch_id, *lines
 
+    @_must_be_awaited
     async def wait_until(
         self,
         condition: Callable[[], object],
@@ -600,17 +671,24 @@ class Flow(StepCaller):
 
         The condition must only read the run's variables.
         """
-        if not callable(condition):
-            raise TypeError("flow.wait_until takes a function, such as `lambda: is_done`")
-        seconds = to_seconds(timeout)
+        is_async = inspect.iscoroutinefunction(condition) and self._replay.follows_current_rules()
+        if is_async or not callable(condition):
+            raise TypeError("flow.wait_until takes a plain function, such as `lambda: is_done`")
+        seconds = self._remaining_s(timeout)
+        context = self._scheduler.running_branch.context
+
+        def is_met() -> object:
+            return context.copy().run(condition)
+
         return bool(
-            await self._await_step("condition", "wait until", condition=condition, seconds=seconds)
+            await self._await_step("condition", "wait until", condition=is_met, seconds=seconds)
         )
 
     def lock(self) -> Lock:
         """Return a new lock for the branches and handlers of this run: `async with lock`."""
         return Lock(self)
 
+    @_must_be_awaited
     async def signal(
         self,
         run: RunHandle,
@@ -624,7 +702,7 @@ class Flow(StepCaller):
         key: the other run ignores the signal if anybody has sent it one with this name and key.
         """
         keyword = {} if key is None else {"key": key_text(key)}
-        call = calls.snapshot(run.signal, (name, payload), keyword)
+        call = self._snapshot(run.signal, (name, payload), keyword)
         digests = calls.arguments_text(partial(call, run.id)).digests()
         await self._await_step("send", f"signal {name}", call=call, arguments=digests)
 
@@ -640,9 +718,20 @@ class Flow(StepCaller):
         """
         if function is None:
             return partial(self.on_signal, name=name)
-        handler = partial(self._handle_signal, function)
+        context = self._context_for_handler("on_signal")
+        handler = SignalHandler(partial(self._handle_signal, function), context)
         self._scheduler.add_signal_handler(name or function.__name__, handler)
         return function
+
+    def _context_for_handler(self, method: str) -> Context:
+        scheduler = self._scheduler
+        if not scheduler.may_change_run:
+            raise RuntimeError(
+                f"only the workflow's own code can call flow.{method}, but not a step, a query or "
+                "a condition"
+            )
+        branch = scheduler.current_branch
+        return copy_context() if branch is None else branch.context
 
     def handlers_finished(self) -> bool:
         """Return whether no `on_signal` function is running."""
@@ -680,6 +769,7 @@ class Flow(StepCaller):
         replay = self._replay
         return replay.is_set_aside(signal) or (replay.may_set_aside and is_wrong_call(failed_call))
 
+    @_must_be_awaited
     async def answer(self, value: object) -> None:
         """Send `value` as the reply to the update that `wait_for` returned last.
 
@@ -703,12 +793,16 @@ class Flow(StepCaller):
                 "a query must be defined with `def`, not `async def`. A query only reads the "
                 "workflow's variables, and must not wait for anything"
             )
-        self._replay.query_handlers[function.__name__] = function
+        self._replay.query_handlers[function.__name__] = (
+            function,
+            self._context_for_handler("query"),
+        )
         return function
 
     def progress(self, done: float, of: float | None = None, **more: object) -> None:
         """Tell those who follow the run how much of its work is done. This isn't a step."""
-        if not self._replay.is_repeating:
+        is_at_work = self._scheduler.may_change_run or running_function.get() is not None
+        if is_at_work and not self._replay.is_repeating:
             self._replay.unsent_progress.append(calls.copied(progress_info(done, of, more)))
 
     def emit(self, value: object) -> None:
@@ -716,7 +810,7 @@ class Flow(StepCaller):
 
         Raises:
             TypeError, ValueError: the value can't be serialized, or the output is too large.
-            RuntimeError: a step or a query calls this.
+            RuntimeError: a step, a query or a condition calls this.
         """
         self._replay.emit(value)
 
@@ -732,6 +826,7 @@ class Flow(StepCaller):
             self._workflow.known_versions.append(str(name))
         return self._replay.version(name, is_retired=retired)
 
+    @_must_be_awaited
     async def restart(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Start the workflow's function again, with these arguments and a fresh history.
 
@@ -750,6 +845,7 @@ class Flow(StepCaller):
         self._workflow.check(args, kwargs)
         call = calls.snapshot(self._workflow, args, kwargs)
         scheduler = self._scheduler
+        scheduler.check_awaited(call, is_last=True)
         # Later signals belong to the restarted function.
         handlers = scheduler.signal_handlers
         scheduler.signal_handlers = {}
@@ -771,16 +867,25 @@ class Flow(StepCaller):
         return Nursery(self._scheduler)
 
     def now(self) -> datetime:
-        """Return the time of the run's latest record, which is the same in each replay."""
-        return datetime.fromtimestamp(self._replay.now_ms / 1000, UTC)
+        """Return the time at which the run has reached this point, the same in each replay."""
+        is_in_code = self._scheduler.is_in_code
+        now_ms = self._replay.clock.read_ms() if is_in_code else messages.now_ms()
+        return datetime.fromtimestamp(now_ms / 1000, UTC)
 
     def random(self) -> float:
         """Return a random number from 0 to 1, which is the same in each replay."""
-        return self._random.random()
+        return self._generator().random()
 
     def uuid(self) -> UUID:
         """Return a random UUID, which is the same in each replay."""
-        return UUID(int=self._random.getrandbits(128), version=4)
+        return UUID(int=self._generator().getrandbits(128), version=4)
+
+    def _generator(self) -> Random:
+        """Return the run's generator, or a spare one if the caller must not use up a number."""
+        if self._scheduler.may_change_run:
+            return self._random
+        # A condition must still get the same in each replay.
+        return copy(self._random) if self._scheduler.is_in_code else SystemRandom()
 
 
 class Lock:

@@ -21,21 +21,6 @@ from .scheduler import (
     suspend_branch,
 )
 
-_coroutine_factories: set[object] = set()
-
-
-def returns_coroutine[F: Callable[..., object]](method: F) -> F:
-    """Let `start_soon` accept a method that returns a coroutine, but isn't an `async def`."""
-    _coroutine_factories.add(method)
-    return method
-
-
-def _is_async(function: object) -> bool:
-    while isinstance(function, partial):
-        function = function.func
-    is_marked = getattr(function, "__func__", None) in _coroutine_factories
-    return is_marked or inspect.iscoroutinefunction(function)
-
 
 class Nursery:
     """Runs concurrent branches of a workflow, and waits for all of them.
@@ -64,17 +49,18 @@ class Nursery:
         """
         if self._is_closed:
             raise RuntimeError("this nursery is closed: use it only inside its `async with` block")
-        coroutine = function(*args) if _is_async(function) else None
+        coroutine = function(*args) if inspect.iscoroutinefunction(function) else None
         if not inspect.iscoroutine(coroutine):
             raise TypeError(
                 f"start_soon() needs an async function, but got {function!r}. Run anything else "
                 "through flow.call, as in start_soon(flow.call, my_task)"
             )
-        self._scheduler.running_branch.key.take()
+        starter = self._scheduler.running_branch
+        starter.key.take()
         self._branch_count += 1
-        branch = Branch(
-            f"{self._step_id}.{self._branch_count}", coroutine, self._on_branch_done, self._parent
-        )
+        branch_id = f"{self._step_id}.{self._branch_count}"
+        context = self._scheduler.inherit_context(starter.context)
+        branch = Branch(branch_id, coroutine, context, self._on_branch_done, self._parent)
         self._join.branches[branch] = None
         self._scheduler.start_branch(branch)
         if (
@@ -252,7 +238,8 @@ class BranchGroup:
     def _start_next(self) -> None:
         index, coroutine = self._waiting.popleft()
         on_done = partial(self._on_branch_done, index)
-        branch = Branch(f"{self._step_id}.{index + 1}", coroutine, on_done, self._parent)
+        context = self._scheduler.inherit_context(self._parent.context)
+        branch = Branch(f"{self._step_id}.{index + 1}", coroutine, context, on_done, self._parent)
         branch.was_cancelled = self._is_shielded  # a branch is cancelled only once
         self._join.branches[branch] = None
         self._scheduler.start_branch(branch)

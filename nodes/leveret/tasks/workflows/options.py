@@ -17,16 +17,18 @@ supports."""
 
 
 @overload
-def to_seconds(duration: Duration) -> float: ...
+def to_seconds(duration: Duration, *, may_be_over: bool = False) -> float: ...
 @overload
-def to_seconds(duration: None) -> None: ...
-def to_seconds(duration: Duration | None) -> float | None:
-    """Return a duration in seconds.
+def to_seconds(duration: None, *, may_be_over: bool = False) -> None: ...
+def to_seconds(duration: Duration | None, *, may_be_over: bool = False) -> float | None:
+    """Return a duration in seconds. With `may_be_over`, a negative one becomes 0.
 
     Raises:
         ValueError: the broker can't wait for so long, or the duration is negative.
     """
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if may_be_over and seconds is not None and seconds < 0:
+        return 0
     if seconds is not None and not 0 <= seconds <= WAIT_MAX_S:
         raise ValueError(
             f"a workflow's waiting time must be between 0 and {WAIT_MAX_S} seconds, not {seconds}"

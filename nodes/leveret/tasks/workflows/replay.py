@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager
+from contextvars import Context, copy_context
+from functools import partial
 from threading import get_ident
 from typing import Any, Final
 from weakref import WeakMethod
 
 from outcome import Error, Value
 
+from leveret.client import tracing
 from leveret.client.outcomes import error_summary
 from leveret.task_protocol.entries import OUTPUT, Entry
 from leveret.task_protocol.histories.history import History
@@ -18,6 +22,7 @@ from leveret.task_protocol.histories.records import (
     AttemptFailed,
     Cancel,
     DirectSend,
+    Query,
     Record,
     ReplayedRecord,
     SetAside,
@@ -39,6 +44,7 @@ from leveret.tasks.exceptions import (
     UnusableValue,
 )
 from leveret.tasks.execution.call_log import current_log
+from leveret.tasks.execution.validation import convert_arguments
 from leveret.tasks.protocol import serialization
 from leveret.tasks.results.cache import decoded_result
 from leveret.tasks.results.records import encode_value, no_records_error
@@ -46,6 +52,7 @@ from leveret.tasks.sending.destinations import current_destination
 from leveret.tasks.support import tenants
 
 from . import calls, dry_run
+from .clock import RunClock, is_reading
 from .code_log import SILENT_LOG, CodeLog
 from .diagnostics import running_code
 from .direct_sends import DirectSends
@@ -70,11 +77,13 @@ class Replay:
         self, history: History, conf: Configuration, *, is_strict: bool | None = False
     ) -> None:
         self.history = history
-        self.scheduler = BranchScheduler(_weakly(self._follows_rule))
+        self.scheduler = BranchScheduler(
+            _weakly(self._follows_rule), _weakly(self.follows_current_rules)
+        )
         self.direct_sends = DirectSends(history, self.scheduler, _weakly(self._report_changed_send))
-        self.now_ms = 0
-        """The time of the latest record."""
-        self.query_handlers: dict[str, Callable[..., object]] = {}
+        self.clock = RunClock(history, partial(_weakly(self._store_version), is_retired=True))
+        self.query_handlers: dict[str, tuple[Callable[..., object], Context]] = {}
+        """The function of each query, with the context of the branch that has added it."""
         self.unstored_versions: list[Version] = []
         """The version records that the worker must store before it begins another step."""
         self.warnings: list[StepWarning] = []
@@ -93,8 +102,7 @@ class Replay:
         self.sent_output_count = 0
         self.can_emit = True
         self._output_size = 0
-        self._code_thread_id: int | None = None
-        """The thread that executes the workflow's code, while one does."""
+        self._worker_context = copy_context()
         self.catching_waits: set[object] = set()
         """The places in the code that are known to handle a wrong signal themselves."""
         self.tried_signal: Signal | None = None
@@ -118,11 +126,11 @@ class Replay:
 
     def emit(self, value: object) -> None:
         """Note a value of output, also in a repeat. The record shows whether it is stored."""
-        if get_ident() != self._code_thread_id:
+        if not self.scheduler.may_change_run:
             # No replay would repeat this value, so the next one would skip another in its place.
             raise RuntimeError(
-                "only the workflow's own code can call flow.emit, but not a step or a query. In a "
-                "step, use current_step().emit"
+                "only the workflow's own code can call flow.emit, but not a step, a query or a "
+                "condition. In a step, use current_step().emit"
             )
         if not self.can_emit:
             raise no_records_error()
@@ -148,15 +156,21 @@ class Replay:
         self._function = function
         start_record = self.history.latest_start
         assert start_record is not None
-        self.now_ms = start_record.at_ms
         self._key_version = histories.KeyVersion(self.history, _weakly(self._store_version))
         written = (one for one in self.history.step_events if one.epoch)
         self._last_step_position = max(map(histories.used_position, written), default=-1)
         self._last_old_position = histories.last_position_with_old_rules(self.history)
-        versions = (one.after for one in self.history.versions.values())
+        self.clock.load_readings(self._last_old_position)
+        self.clock.advance(start_record)
+        versions = (one.after for one in self.history.versions.values() if not is_reading(one))
         self._last_used_position = max([self._last_step_position, *versions])
         args, kwargs = self.decode_for_code(start_record)
-        self._run_code(self.scheduler.start_root, function(self, *args, **kwargs))
+        self._run_code(self._start_root, args, kwargs)
+
+    def _start_root(self, args: list[object], kwargs: dict[str, object]) -> None:
+        assert self.history.start is not None
+        with tracing.extracted({"traceparent": self.history.start.traceparent}):
+            self.scheduler.start_root(self._function(self, *args, **kwargs))
 
     def catch_up(self, count: int) -> bool:
         """Apply up to `count` new records to the workflow's code, and return whether none remain.
@@ -169,6 +183,31 @@ class Replay:
             self._run_code(self._apply_records, new)
         return self._applied_count == len(events)
 
+    def answer_query(self, query: Query) -> object:
+        """Return the result of a query's function, or raise its exception."""
+        handler, context = self.query_handlers[query.name]
+        args, _ = convert_arguments(handler, self.decode_for_code(query), {})
+        return self.context_outside_code(context).run(handler, *args)
+
+    def context_outside_code(self, context: Context) -> Context:
+        """Copy the context of a branch for a step or a query, which sends and logs as usual."""
+        outside = context.copy()
+        outside.run(current_destination.set, self._worker_context.run(current_destination.get))
+        outside.run(current_log.set, self._worker_context.get(current_log))
+        return outside
+
+    def unrecorded_clock_position(self, *, is_paused: bool) -> int | None:
+        """Return the position up to which the next worker must not correct the clock, if any."""
+        scheduler = self.scheduler
+        unfinished = [
+            step.after_record_number
+            for step in scheduler.open_steps.values()
+            if step.step_id not in self.history.steps
+        ]
+        if is_paused:
+            unfinished.append(scheduler.record_number)
+        return self.clock.unrecorded_position(min(unfinished, default=math.inf))
+
     def unread_signals(self) -> list[Signal]:
         """Return the signals that have arrived, and that the code hasn't asked for."""
         unapplied = self.history.events[self._applied_count :]
@@ -179,6 +218,8 @@ class Replay:
         """Unload the code. Its `finally` blocks run, but send and log nothing."""
         self.direct_sends.may_send = False
         self.log = None
+        for branch in self.scheduler.live_branches:
+            branch.context.run(current_log.set, SILENT_LOG)
         self._run_code(self.scheduler.close)
 
     def release(self) -> None:
@@ -190,17 +231,16 @@ class Replay:
 
     def _run_code(self, function: Callable[..., None], *args: object) -> None:
         """Call a function that executes the workflow's code."""
-        token = current_destination.set(self.direct_sends)
-        log_token = current_log.set(self.log or SILENT_LOG)
-        thread_id = self._code_thread_id = get_ident()
+        context = self._worker_context.copy()
+        context.run(current_destination.set, self.direct_sends)
+        context.run(current_log.set, self.log or SILENT_LOG)
+        thread_id = self.scheduler.code_thread_id = get_ident()
         running_code[thread_id] = self._progress
         try:
-            function(*args)
+            context.run(function, *args)
         finally:
-            self._code_thread_id = None
+            self.scheduler.code_thread_id = None
             running_code.pop(thread_id, None)
-            current_log.reset(log_token)
-            current_destination.reset(token)
 
     def _progress(self) -> object:
         return self, self._applied_count, self.scheduler.current_branch
@@ -209,7 +249,7 @@ class Replay:
         for record in new:
             self._applied_count += 1
             self.scheduler.record_number = record.position
-            self.now_ms = max(self.now_ms, record.at_ms)
+            self.clock.advance(record)
             self._apply_record(record)
 
     def version(self, name: str, *, is_retired: bool) -> bool:
@@ -221,7 +261,10 @@ class Replay:
             # A worker that has the call stores its result before it begins another step.
             lost = (one for one in self.history.lost_workers if not _has_version(one, name))
             passed = max(self._last_used_position, self.history.last_begun_position(lost))
-            self._decide(name, is_new=passed < self.scheduler.record_number, is_retired=is_retired)
+            is_new = passed < self.scheduler.record_number
+            if not self.scheduler.is_in_code:  # a query or a step must not decide
+                return is_new or is_retired or name in self.history.versions
+            self._decide(name, is_new=is_new, is_retired=is_retired)
         return self._versions[name]
 
     def _decide(self, name: str, *, is_new: bool, is_retired: bool = False) -> None:
@@ -309,6 +352,8 @@ class Replay:
         spare.tried_signal = signal
         spare._set_aside = dict(self._set_aside)
         spare._versions = dict(self._versions)
+        spare._worker_context = self._worker_context
+        spare.clock.readings = dict(self.clock.readings)
         try:
             spare.start_workflow(self._function)
             spare.catch_up(self._applied_count)

@@ -10,10 +10,12 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import suppress
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from pathlib import Path
+from threading import get_ident
 from types import FrameType, coroutine
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 from outcome import Error, Outcome, Value
 
@@ -21,10 +23,10 @@ from leveret.task_protocol.histories.records import Signal, StepRecord
 from leveret.tasks.support.frames import clear_frames
 from leveret.tasks.support.public_data import printable
 
-from . import diagnostics
+from . import diagnostics, forgotten_awaits
 from .calls import BoundCall, Digests, matches_legacy_lambda_name
 from .conditions import Conditions, Mutex
-from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, as_exception, uncaught
+from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, StepCancelled, as_exception, uncaught
 from .options import StepOptions
 from .unread_signals import UnreadSignals
 
@@ -40,7 +42,14 @@ _PACKAGE_DIRECTORY: Final = str(Path(__file__).parent)
 StepKind = Literal[
     "function", "task", "workflow", "sleep", "signal", "condition", "send", "answer", "restart"
 ]
-SignalHandler = Callable[[Signal, object], Coroutine[Any, Any, None]]
+
+
+class SignalHandler(NamedTuple):
+    """Creates the coroutine for each signal of one name."""
+
+    function: Callable[[Signal, object], Coroutine[Any, Any, None]]
+    context: Context
+    """That of the branch which has added the handler."""
 
 
 @dataclass(eq=False, slots=True)
@@ -57,10 +66,14 @@ class Step:
     name: str
     call: BoundCall | None = None
     """The callable to run, with its arguments."""
+    context: Context | None = None
+    """The context variables at the time of the call."""
     signal: str | None = None
     signal_filter: Callable[[Signal, object], Outcome[Any] | None] | None = None
     """Converts a signal's payload, or returns None if the step must go on waiting."""
     seconds: float | None = None
+    until_ms: int | None = None
+    """When a sleep ends, if that doesn't depend on when it begins."""
     update: Signal | None = None
     """The update that this step answers."""
     condition: Callable[[], object] | Mutex[Step] | None = None
@@ -119,6 +132,7 @@ class Branch:
 
     branch_id: str
     coroutine: Coroutine[Any, Any, Any]
+    context: Context
     on_done: Callable[[Branch, Outcome[Any]], None]
     parent: Branch | None = None
     step_count: int = 0
@@ -163,10 +177,14 @@ class BranchScheduler:
     The caller executes the steps in `changed_steps`, and supplies their results.
 
     follows_rule: returns whether one of `RULES` applies. It is asked only where the rule matters.
+    follows_current_rules: returns False while the code repeats what an older release has done.
     """
 
-    def __init__(self, follows_rule: Callable[[str], bool]) -> None:
+    def __init__(
+        self, follows_rule: Callable[[str], bool], follows_current_rules: Callable[[], bool]
+    ) -> None:
         self.follows_rule = follows_rule
+        self.follows_current_rules = follows_current_rules
         self.open_steps: dict[str, Step] = {}
         """The steps without a result, by step ID."""
         self.changed_steps: OrderedDict[Step, None] = OrderedDict()
@@ -180,6 +198,10 @@ class BranchScheduler:
         """The position in the history of the record that is being applied."""
         self.current_branch: Branch | None = None
         """The branch whose code runs now."""
+        self.code_thread_id: int | None = None
+        """The thread that executes the workflow's code, while one does."""
+        self._is_in_condition = False
+        self._forgotten_awaits = forgotten_awaits.ForgottenAwaits()
         self.unread_signals = UnreadSignals()
         self._deferred_names: set[str] = set()
         """The names whose unread signals are wanted, but wait until older ones had their turn."""
@@ -209,7 +231,8 @@ class BranchScheduler:
 
     def start_root(self, main: Coroutine[Any, Any, Any]) -> None:
         """Run the workflow's function up to its first steps."""
-        self._root = Branch("", main, self._on_root_done)
+        forgotten_awaits.watch_dropped_coroutines()
+        self._root = Branch("", main, copy_context(), self._on_root_done)
         self.start_branch(self._root)
         self._run_ready()
 
@@ -244,6 +267,8 @@ class BranchScheduler:
             # Raise `Cancelled` only once, because a second exception would interrupt the clean-up.
             self._branch_by_step_id[step.step_id].is_cancel_pending = False
             result = Error(Cancelled(CANCELLED_MESSAGE))
+        elif isinstance(result, Error) and isinstance(result.error, Cancelled):
+            result = Error(self._cancelled_alone(step, result.error))
         self._resume(step, result)
         self._run_ready()
 
@@ -274,14 +299,15 @@ class BranchScheduler:
         self._ready_branches.clear()
         for branch in reversed(self.live_branches):
             with suppress(Exception):  # raised if a `finally` block awaits a step
-                branch.coroutine.close()
+                branch.context.run(branch.coroutine.close)
+        self._forgotten_awaits.close()
 
     def release(self) -> None:
         """Forget the closed branches and their steps, which refer back to the scheduler."""
         clear_frames(self._errors)
         for branch in self.live_branches:
             branch.on_done = lambda *_: None  # a nursery and its branches keep each other
-        BranchScheduler.__init__(self, self.follows_rule)
+        BranchScheduler.__init__(self, self.follows_rule, self.follows_current_rules)
 
     # Methods that the workflow's code calls through `Flow` and `Nursery`
 
@@ -289,6 +315,39 @@ class BranchScheduler:
         """Schedule a new branch to start after the branches that are already ready."""
         self.live_branches[branch] = None
         self._ready_branches.append((branch, Value(None)))
+
+    def inherit_context(self, context: Context) -> Context:
+        """Return the context for a new branch. Before release 3.0, all branches shared one."""
+        return context.copy() if self.follows_current_rules() else context
+
+    def watch_coroutine(
+        self, built: Coroutine[Any, Any, Any], name: str, caller: FrameType
+    ) -> None:
+        """Pause the run if the code forgets to await a coroutine of `flow`."""
+        if self._is_in_branch and self.follows_current_rules():
+            self._forgotten_awaits.add(built, name, caller, len(self._errors))
+
+    def check_awaited(self, call: BoundCall, *, is_last: bool = False) -> None:
+        """Pause the run if a step gets a coroutine of `flow`, or would leave one behind."""
+        awaits = self._forgotten_awaits
+        found = awaits.find_among((*call.args, *call.keywords.values()))
+        if found is None and is_last:
+            found = awaits.find_at_end(len(self._errors))
+        self.pause_error = self.pause_error or found
+
+    @property
+    def is_in_code(self) -> bool:
+        """Whether each replay repeats the caller, which it doesn't for a step or a query."""
+        return get_ident() == self.code_thread_id
+
+    @property
+    def may_change_run(self) -> bool:
+        """Whether the caller is the run's code, and no condition, which runs ever so often."""
+        return self.is_in_code and not (self._is_in_condition and self.follows_current_rules())
+
+    @property
+    def _is_in_branch(self) -> bool:
+        return self.current_branch is not None and self.is_in_code
 
     def add_signal_handler(self, name: str, handler: SignalHandler) -> None:
         """Handle each signal of this name in a branch of its own, starting with the unread ones."""
@@ -307,7 +366,7 @@ class BranchScheduler:
         Raises:
             RuntimeError: the caller is not the code of the run.
         """
-        if self.current_branch is None:
+        if self.current_branch is None or not self.is_in_code:
             raise RuntimeError("the `flow` object can be used only inside its workflow's function")
         return self.current_branch
 
@@ -404,6 +463,14 @@ class BranchScheduler:
         branch.waiting_for = None
         self._ready_branches.append((branch, Value(None)))
 
+    def _cancelled_alone(self, step: Step, cause: Cancelled) -> Exception:
+        """Return the error of a step whose work was cancelled, although its branch may go on."""
+        if not self.follows_current_rules():
+            return cause
+        error = StepCancelled(f"the {step.kind} {step.name} (step {step.step_id}) was cancelled")
+        error.__cause__ = cause
+        return error
+
     def _abandon_step(self, step: Step) -> None:
         self._branch_by_step_id[step.step_id].is_cancel_pending = False
         self._resume(step, Error(Cancelled(CANCELLED_MESSAGE)))
@@ -439,9 +506,11 @@ class BranchScheduler:
 
     def _start_handler(self, record: Signal, payload: object) -> None:
         self._handled_counts[record.name] += 1
+        handler = self.signal_handlers[record.name]
         branch = Branch(
             f"{record.name}:{self._handled_counts[record.name]}",
-            self.signal_handlers[record.name](record, payload),
+            handler.function(record, payload),
+            self.inherit_context(handler.context),
             self._on_handler_done,
         )
         self.handler_branches[branch] = None
@@ -472,7 +541,7 @@ class BranchScheduler:
             if isinstance(result, Error):
                 self._errors.append(result.error)
             try:
-                awaited: object = result.send(branch.coroutine)  # type: ignore[arg-type]  # it has the methods
+                awaited = self._run_until_wait(branch, result)
             except StopIteration as end:
                 self._finish_branch(branch, Value(end.value))
             except Exception as error:  # noqa: BLE001 - raised by the user's workflow
@@ -486,12 +555,29 @@ class BranchScheduler:
                 self._suspend(branch, awaited)
             finally:
                 self.current_branch = None
-            if self.pause_error is not None:
-                raise self.pause_error
+            error = self.pause_error or self._forgotten_awaits.find_at_wait(len(self._errors))
+            if error is not None:
+                raise error
+
+    def _run_until_wait(self, branch: Branch, result: Outcome[Any]) -> object:
+        thread_id = get_ident()
+        watchers = forgotten_awaits.watchers
+        outer = watchers.pop(thread_id, None)  # a spare replay runs inside a branch
+        if self.follows_current_rules():
+            watchers[thread_id] = self._forgotten_awaits
+        try:
+            return branch.context.run(result.send, branch.coroutine)  # type: ignore[arg-type]  # it has the methods
+        finally:
+            watchers.pop(thread_id, None)
+            if outer is not None:
+                watchers[thread_id] = outer
 
     def _resume_met_condition(self) -> bool:
         """Resume only the first branch whose condition holds, because it may change the others."""
-        if (met := self.conditions.first_met()) is not None:
+        self._is_in_condition = True
+        met = self.conditions.first_met()
+        self._is_in_condition = False
+        if met is not None:
             self._resume(*met)
         return met is not None
 
@@ -499,6 +585,7 @@ class BranchScheduler:
         del self.live_branches[branch]
         if isinstance(result, Error):
             self._errors.append(result.error)
+            self.pause_error = self.pause_error or self._forgotten_awaits.find_cause(result.error)
         branch.on_done(branch, result)
 
     def _suspend(self, branch: Branch, awaited: object) -> None:
@@ -554,6 +641,9 @@ class BranchScheduler:
             self._cancel_top_branches()
         if self._root not in self.live_branches and not self.handler_branches:
             self.result = self._root_result
+            if isinstance(self.result, Value) and self.follows_current_rules():
+                found = self._forgotten_awaits.find_at_end(len(self._errors), self.result.value)
+                self.pause_error = self.pause_error or found
 
     def _describe_mismatch(self, step_id: str, name: str, step: Step | None) -> str:
         prefix = f"the history has {name!r} as step {step_id}, but the code "

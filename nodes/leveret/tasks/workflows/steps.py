@@ -8,6 +8,7 @@ do.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
@@ -15,9 +16,8 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Any, Final, cast
 
-from leveret.client import AccessRefused, ClientError, PublishRefused
+from leveret.client import AccessRefused, ClientError, PublishRefused, tracing
 from leveret.client.errors import is_permanent
-from leveret.client.tracing import continued
 from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.histories import names
 from leveret.task_protocol.histories.records import (
@@ -69,8 +69,8 @@ from .writer import UNSTORABLE_ERRORS, RunWriter, failure_meta
 
 StepAction = Callable[[Step], Awaitable[None]]
 RUNNING_ACTIONS_MAX: Final = 100
-"""The maximum number of step functions and history writes that one run has in progress. Further
-steps wait."""
+"""The maximum number of step functions that one run has in progress, and also that of its other
+actions. Further steps wait. They are counted separately, so that slow functions delay no timer."""
 REFUSED_STEPS_MAX: Final = 1_000
 """A run with more steps for full queues waits as a whole, because each one is sent repeatedly."""
 REFUSED_RETRY_MS: Final = 1_000
@@ -112,6 +112,7 @@ class StepExecutor:
         self._report_failure = report_failure
         self._history = replay.history
         self._scheduler = replay.scheduler
+        self._context_outside_code = replay.context_outside_code
         self._unsent_progress = replay.unsent_progress
         self.reader = reader
         self._writer = writer
@@ -126,6 +127,8 @@ class StepExecutor:
         self.has_awaited_child = False
         self._attempts: dict[Step, Attempt] = {}
         """The calls of step functions that are in progress."""
+        self._queued_functions: OrderedDict[Step, None] = OrderedDict()
+        """The busy steps that wait until one of those calls ends."""
         self._last_action: dict[Step, tuple[StepAction, int]] = {}
         """The action that was last started for each open step, and for which attempt."""
         self._acting_steps: dict[Step, bool] = {}
@@ -210,8 +213,7 @@ class StepExecutor:
             _, step_id = heappop(self._timers)
             changed[open_[step_id]] = None
         self._notify_attempts()
-        while changed and self.running_action_count < RUNNING_ACTIONS_MAX:
-            step, _ = changed.popitem(last=False)
+        while (step := self._take_next_step()) is not None:
             if step in self._acting_steps:
                 self._acting_steps[step] = True
             elif step.step_id not in open_:
@@ -219,12 +221,22 @@ class StepExecutor:
             else:
                 self._advance(step)
 
+    def _take_next_step(self) -> Step | None:
+        function_count = len(self._attempts)
+        changed = self._scheduler.changed_steps
+        if self._queued_functions and function_count < RUNNING_ACTIONS_MAX:
+            return self._queued_functions.popitem(last=False)[0]
+        if changed and self.running_action_count - function_count < RUNNING_ACTIONS_MAX:
+            return changed.popitem(last=False)[0]
+        return None
+
     def close_last_steps(self) -> None:
         """Record the end of steps that were closed, and stop their work, but begin nothing new."""
         changed = self._scheduler.changed_steps
         for step in self._scheduler.open_steps.values():
             changed.pop(step, None)
         self._timers.clear()
+        self._queued_functions.clear()
         self.start_next_actions()
 
     def abandon_functions(self) -> None:
@@ -258,6 +270,7 @@ class StepExecutor:
         history = self._history
         step_id = step.step_id
         self._busy_steps.discard(step)
+        self._queued_functions.pop(step, None)
         self._refused_steps.pop(step, None)
         last_action, _ = self._last_action.pop(step, (None, 0))
         is_recorded = last_action == self._record_begun or step_id in history.steps
@@ -278,6 +291,10 @@ class StepExecutor:
         if action == self._run_function and self.reader.stop.is_set():
             return  # the run's next worker calls it
         if action is not None and self._last_action.get(step) != (action, step.failed_attempts):
+            if action == self._run_function and len(self._attempts) >= RUNNING_ACTIONS_MAX:
+                self._queued_functions[step] = None
+                return
+            self._queued_functions.pop(step, None)
             self._last_action[step] = action, step.failed_attempts
             self._start_action(action, step)
 
@@ -286,7 +303,11 @@ class StepExecutor:
         self._acting_steps[step] = False
         if action == self._run_function:
             self._attempts[step] = self._new_attempt(step)
-        self.reader.nursery.start_soon(self._run_action, action, step)
+        start = partial(self.reader.nursery.start_soon, self._run_action, action, step)
+        if step.context is None:
+            start()
+        else:  # trio's task gets a copy
+            self._context_outside_code(step.context).run(start)
 
     def _next_action(self, step: Step) -> StepAction | None:
         if step.kind == "function":
@@ -323,6 +344,8 @@ class StepExecutor:
         may_be_sent = step.is_sent or last_action == self._send_task_or_child
         if step.is_cancelled and not may_be_sent and not self._is_inherited(step):
             return self._record_cancelled
+        if begun is None and step.options.overall_timeout_s == 0:
+            return self._give_up  # it has run out, so nothing is sent
         if begun is None:
             return self._record_begun
         if not step.is_sent:
@@ -362,16 +385,16 @@ class StepExecutor:
             if (
                 not self.running_action_count
                 or self._scheduler.changed_steps
+                or self._queued_functions
                 or self.reader.must_release_run
             ):
                 self.reader.notify()
 
-    def _span(self, step: Step) -> AbstractContextManager[None]:
-        """Return a context in which a step continues the trace that started the run."""
-        start = self._history.start
-        parent = start.traceparent if start is not None else ""
-        is_traced = parent or step.kind == "function"
-        return continued(parent, f"step/{step.name}") if is_traced else nullcontext()
+    def _span(self, step: Step) -> AbstractContextManager[object]:
+        """Return a step's span. Its parent is that of the call, or else of the run's start."""
+        if tracing.tracer is None or not (step.kind == "function" or tracing.traceparent()):
+            return nullcontext()
+        return tracing.tracer.start_as_current_span(f"step/{step.name}")
 
     # Steps that execute in this worker
 
@@ -503,7 +526,9 @@ class StepExecutor:
         if step.kind == "workflow":
             record.child = await self._chosen_run_id(step)
         seconds = step.seconds if step.call is None else step.options.overall_timeout_s
-        if seconds is not None:
+        if step.until_ms is not None:
+            record.due_ms = max(messages.now_ms(), step.until_ms)
+        elif seconds is not None:
             record.due_ms = messages.now_ms() + round(seconds * 1000)
         await self._writer.write(record)
 
