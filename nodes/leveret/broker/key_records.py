@@ -80,3 +80,6 @@ class KeyInspector(Protocol):
 
     async def mark(self, lock: Queue, record: KeyRecord) -> None:
         """Give a key a short-lived marker, if it has none and its call exists."""
+
+    async def is_revoked(self, vhost: str, task_id: str) -> bool:
+        """Return whether a key's holder is revoked."""

@@ -15,7 +15,23 @@ KEY_RECORDS_PROPERTY: Final = "key_records"
 _Text = Annotated[str, msgspec.Meta(max_length=4096)]
 
 
-class KeyCall(msgspec.Struct, frozen=True):
+class CallTerms(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a caller compares before it drops its call as a duplicate. The broker only stores it.
+
+    route: the exchange and the routing key, if the call doesn't name its queue.
+    due_ms, expires_ms: in milliseconds since 1970, or 0.
+    callbacks: the digest of the call's callbacks.
+    """
+
+    route: _Text = ""
+    due_ms: int = 0
+    delay_ms: int = 0
+    expires_ms: int = 0
+    callbacks: _Text = ""
+    ignores_result: bool = False
+
+
+class KeyCall(msgspec.Struct, frozen=True, omit_defaults=True):
     """The call that holds a key, or wants it.
 
     queue: the queue to which the call is sent, or "" if it may be in any.
@@ -27,6 +43,7 @@ class KeyCall(msgspec.Struct, frozen=True):
     queue: _Text
     group: _Text = ""
     has_result: bool = True
+    terms: CallTerms = CallTerms()
 
 
 class TakeKey(msgspec.Struct, tag="take-key"):
@@ -50,11 +67,13 @@ class KeyStatus(msgspec.Struct, tag="key-status"):
     status: with "held", the call has the key. With "taken", `holder` has it. With "sending", its
         holder is still being sent, so ask again. With "marked", a marker names its holder.
     recorded_ms: with "held", how long the key stays with the call without a marker.
+    is_revoked: with "taken", whether the holder is revoked, but still running.
     """
 
     status: Literal["held", "taken", "sending", "marked"]
     holder: KeyCall | None = None
     recorded_ms: int = 0
+    is_revoked: bool = False
 
 
 class ReleaseKey(msgspec.Struct, tag="release-key"):
@@ -88,6 +107,7 @@ class CheckedKey(msgspec.Struct, tag="checked-key"):
     """The reply to `CheckKey`. With "other", another call holds the key."""
 
     status: Literal["taken", "free", "other"]
+    is_revoked: bool = False
 
 
 Request = CheckKey | ReleaseKey | TakeKey

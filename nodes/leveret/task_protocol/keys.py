@@ -57,6 +57,12 @@ def text_of(value: object) -> str | None:
     return None
 
 
+def name_text(value: object) -> str | None:
+    """Like `text_of`, for labels and the keys of signals: only strings, integers and UUIDs."""
+    plain = value.value if isinstance(value, Enum) else value
+    return text_of(plain) if isinstance(plain, str | int | UUID) else None
+
+
 def run_id_text(id_: object) -> str:
     """Return the text of a run's ID.
 

@@ -16,7 +16,7 @@ from uuid import UUID
 
 import msgspec
 
-from .keys import text_of
+from .keys import name_text
 
 LABELS_HEADER: Final = "x-labels"
 LABELS_ARGUMENT: Final = "x-labels"
@@ -73,7 +73,7 @@ def _check_name(name: object) -> str:
 
 
 def _check_value(name: str, value: object) -> str:
-    if (text := text_of(value)) is None:
+    if (text := name_text(value)) is None:
         raise TypeError(
             f"the label {name} must be a string, an integer or a UUID, not {value!r:.80}"
         )

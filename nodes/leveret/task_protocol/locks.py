@@ -5,9 +5,12 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Final
 
+import msgspec
+
 from leveret.amqp import Properties
 from leveret.amqp.fields import Table
 from leveret.amqp.system_queues import system_mark
+from leveret.extensions.waiting_calls import CallTerms
 
 from .names import KEY_QUEUE_PREFIX
 
@@ -25,7 +28,11 @@ after the other."""
 QUEUE_HEADER: Final = "x-call-queue"
 GROUP_HEADER: Final = "x-call-group"
 NO_RESULT_HEADER: Final = "x-call-without-result"
+TERMS_HEADER: Final = "x-call-terms"
 """The headers of a marker."""
+NEXT_KEY_SUFFIX: Final = ".next"
+"""Names the lock of the call that is next in line for a key, so that its duplicates are dropped
+too. The node frees that lock when its call gets the key, or releases it."""
 
 
 def owner_hash(id_: str) -> str:
@@ -49,10 +56,12 @@ def lock_arguments(id_: str, idle_ms: int = KEY_IDLE_EXPIRY_MS) -> Table:
 
 
 def marker_properties(
-    id_: str, ttl_ms: int, queue: str, group: str, *, has_result: bool
+    id_: str, ttl_ms: int, queue: str, group: str, terms: CallTerms, *, has_result: bool
 ) -> Properties:
     """Return the properties of a marker, which says that a key's task has been sent, and where."""
     headers: Table = {QUEUE_HEADER: queue, GROUP_HEADER: group}
+    if terms != CallTerms():
+        headers[TERMS_HEADER] = msgspec.json.encode(terms).decode()
     if not has_result:
         headers[NO_RESULT_HEADER] = True
     return Properties(delivery_mode=2, expiration=str(ttl_ms), correlation_id=id_, headers=headers)

@@ -9,6 +9,8 @@ from typing import Final
 
 from leveret.amqp.system_queues import system_mark
 
+from .ids import is_generated_id
+
 REVOCATION_STORE: Final = "celery.revocations"
 """The stream with one message for each revoked key. Only nodes use it."""
 REVOCATION_STORE_ARGUMENTS: Final[dict[str, str | int]] = {
@@ -32,6 +34,14 @@ REVOCATION_ID_HEADER: Final = "revocation-id"
 def revocation_id(task_id: str, headers: Mapping[str, object]) -> str:
     """Return the ID whose revocation keeps a call from starting."""
     return str(headers.get(REVOCATION_ID_HEADER, task_id))
+
+
+def applies(key: str, revoked_s: float, called_s: float) -> bool:
+    """Return whether the revocation of an ID or a stamp's key stops a call that has it.
+
+    revoked_s: 0 if the key isn't revoked.
+    """
+    return bool(revoked_s) and (called_s <= revoked_s + REUSE_AFTER_S or is_generated_id(key))
 
 
 def stamp_keys(stamps: Mapping[str, object]) -> list[str]:

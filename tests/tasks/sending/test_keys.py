@@ -10,9 +10,13 @@ from uuid import UUID
 import pytest
 import trio
 
+from leveret.amqp import Properties
+from leveret.management.operations.access_rules import history_queue_candidates
+from leveret.management.operations.labels import LabelFilter
+from leveret.task_protocol.histories.names import history_queue_name
 from leveret.task_protocol.histories.signal_keys import keyed_id
 from leveret.task_protocol.keys import key_forms, key_text, short_key
-from leveret.task_protocol.labels import check_labels
+from leveret.task_protocol.labels import check_labels, with_labels
 from leveret.task_protocol.locks import KEY_HEADER
 from leveret.tasks.exceptions import ImproperlyConfigured, TaskRevokedError
 from leveret.tasks.protocol.call_keys import key_from
@@ -66,8 +70,9 @@ def test_labels_signals_and_runs_have_the_same_texts(app, value, text):
     @app.workflow
     async def order(flow): ...
 
-    assert {"key": text} == check_labels({"key": value})
-    assert keyed_id("paid", text) == keyed_id("paid", value)
+    if isinstance(value, int | UUID | Enum):  # they refuse the others
+        assert {"key": text} == check_labels({"key": value})
+        assert keyed_id("paid", text) == keyed_id("paid", value)
     assert text == order.run(value).id == key_text(key_from("order", value))
 
 
@@ -162,3 +167,12 @@ def test_a_typed_stamp_revokes_the_calls_with_that_number(app, leveret_blocking_
         app.control.revoke_by_stamped_headers(["customer=17"])
         with worker(app, url), pytest.raises(TaskRevokedError):
             result.get(timeout=60)
+
+
+def test_a_uuid_in_capitals_finds_its_label_and_its_run():
+    typed = str(CUSTOMER).upper()
+    header = Properties(headers=with_labels({}, check_labels({"customer": CUSTOMER}))).encode(0)
+
+    assert LabelFilter({"customer": typed}).matches_call(header)
+    assert not LabelFilter({"customer": typed.replace("A", "B")}).matches_call(header)
+    assert history_queue_name("order", str(CUSTOMER)) in history_queue_candidates("order", typed)

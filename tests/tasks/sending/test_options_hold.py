@@ -311,7 +311,7 @@ async def test_a_key_is_free_once_its_call_has_expired(leveret_broker, autojump_
 
     async with app.open():
         first = await app.call_async(app.tasks["feed"].s("bob"), expires=10)
-        assert first == await app.tasks["feed"].send("bob")
+        assert first == await app.tasks["feed"].s("bob").set(expires=1).send()
         await trio.sleep(20)
         assert first != await app.tasks["feed"].send("bob")
 

@@ -117,7 +117,7 @@ def test_a_prefetched_call_frees_its_key_and_a_running_one_keeps_it(app, other):
             waiting = convert.delay(2)
             other.control.revoke([running.id, waiting.id])
 
-            assert running == convert.delay(1)
+            assert running != convert.delay(1)  # it is sent, and waits for the key
             assert waiting != convert.delay(2)
         finally:
             may_end.set()

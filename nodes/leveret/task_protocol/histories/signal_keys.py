@@ -10,7 +10,7 @@ from hashlib import blake2b
 from typing import Final
 from uuid import UUID
 
-from leveret.task_protocol.keys import text_of
+from leveret.task_protocol.keys import name_text
 
 SignalKey = str | int | UUID
 KEYS_KEPT: Final = 1_000
@@ -24,7 +24,7 @@ def key_text(key: SignalKey) -> str:
     Raises:
         TypeError, ValueError: the value can't be a key.
     """
-    if (text := text_of(key)) is None:
+    if (text := name_text(key)) is None:
         raise TypeError(f"a signal's key must be a string, an integer or a UUID, not {key!r}")
     # Such a key is a missing header or field, and would make all signals repeats of the first.
     if not text.strip():

@@ -58,6 +58,7 @@ from leveret.tasks.schedules import (
 )
 from leveret.tasks.sending import unique
 from leveret.tasks.sending.destinations import Capture
+from leveret.tasks.sending.duplicates import Contender
 from leveret.tasks.sending.message_builder import after_publish_notifier, sent_events
 from leveret.tasks.sending.own_ids import CallStart, numbers_in
 from leveret.tasks.sending.signature import Signature
@@ -761,10 +762,11 @@ class Beat:
                     "a unique task can't tell its ticks apart if they have one ID. Remove task_id "
                     "from the entry's options"
                 )
-            found = await transport.run_operation(partial(key.take, call=batch.messages[-1]))
+            contender = Contender.of(self.app, batch, key.task_id, is_tick=True)
+            found = await transport.run_operation(partial(key.take, contender=contender))
             if isinstance(found, unique_keys.KeyHolder):
                 raise _Skipped(f"task {found.id} has the same unique key and has not finished yet")
-            marker = key.sent_marker_batch(batch.messages[-1], found)
+            marker = found.marker
         if own_id and self.app.has_results:
             batch.own_ids = numbers_in(batch)
             batch.is_committed = True  # no caller would see a refusal

@@ -19,6 +19,7 @@ import trio
 from msgspec import Struct
 
 from leveret.task_protocol.histories.names import is_history_queue
+from leveret.task_protocol.locks import KEY_HEADER
 from leveret.tasks import signals, states
 from leveret.tasks.exceptions import (
     Ignore,
@@ -36,7 +37,7 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.results.join_guard import finishing_tasks, within_task
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import hooks
-from leveret.tasks.support.current import current_call
+from leveret.tasks.support.current import current_call, running_unique_ids
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.shared_loop import is_cancellation
 
@@ -134,7 +135,7 @@ class ExceptionInfo(_ExceptionInfoBase):
 class _CurrentTaskScope:
     """A context manager that makes a task and its request current."""
 
-    __slots__ = ("_call_token", "_join_guard_token", "_log_token", "_request", "_task")
+    __slots__ = ("_call_token", "_has_key", "_join_guard_token", "_log_token", "_request", "_task")
 
     def __init__(self, task: RunnableTask[..., Any, Any], request: Request) -> None:
         self._task = task
@@ -142,6 +143,9 @@ class _CurrentTaskScope:
 
     def __enter__(self) -> None:
         self._call_token = current_call.set((self._task, self._request))
+        self._has_key = KEY_HEADER in self._request.headers
+        if self._has_key:
+            running_unique_ids.append(self._request.id)
         may_wait = self._request.is_eager or may_wait_for_tasks.get()
         self._join_guard_token = within_task.set(not may_wait)
         context = self._request.task_context
@@ -149,6 +153,8 @@ class _CurrentTaskScope:
 
     def __exit__(self, *_: object) -> None:
         current_call.reset(self._call_token)
+        if self._has_key:
+            running_unique_ids.remove(self._request.id)
         within_task.reset(self._join_guard_token)
         if self._log_token is not None:
             current_log.reset(self._log_token)

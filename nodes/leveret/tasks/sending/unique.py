@@ -4,8 +4,9 @@ The caller acquires the key (see `transport.unique_keys`) before it sends the me
 releases the key before it reports the result. The worker also verifies the key when the task
 starts, so that two such tasks never run together, even after a crash.
 
-A part of a chain or group can't be replaced by another call, and a caller by name may not know the
-option. Such a call is always sent, and its worker waits for the key.
+A caller drops its call only if the key's holder does all of its work (see `duplicates`). A part of
+a chain or group can't be replaced by another call, and a caller by name may not know the option.
+All such calls are sent, and their workers wait for the key.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ import logging
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from leveret.client import ClientError, ConnectionClosed, TimedOut
-from leveret.extensions.waiting_calls import KeyCall, TakeKey
-from leveret.task_protocol.locks import KEY_HEADER, KEY_IDLE_EXPIRY_MS
+from leveret.extensions.waiting_calls import TakeKey
+from leveret.task_protocol.locks import KEY_HEADER, KEY_IDLE_EXPIRY_MS, NEXT_KEY_SUFFIX
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.config import dialects
 from leveret.tasks.config.task_options import TaskOptions
@@ -29,7 +30,6 @@ from leveret.tasks.protocol.call_keys import check_key_option, key_from
 from leveret.tasks.support import tenants
 from leveret.tasks.support.current import current_call
 from leveret.tasks.transport.unique_keys import (
-    ANY_QUEUE,
     KEY_TTL_HEADER,
     KEY_TTL_MAX_S,
     CallLocation,
@@ -43,7 +43,7 @@ from leveret.tasks.transport.unique_keys import (
 
 from .argument_forms import forms_in, types_in
 from .demands import argument_of
-from .message_groups import GROUP_HEADER
+from .duplicates import Contender, callback_headers
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -76,28 +76,43 @@ class UniqueKey:
     raise_on_duplicate: bool = False
 
     async def take(
-        self, channel: OperationChannel, call: OutgoingMessage, *, is_new: bool = False
-    ) -> HeldKey | KeyHolder:
-        """Take the key for a call that is about to be sent, or return the call that holds it."""
-        claimant = KeyCall(self.task_id, *_location_of(call))
-        return await take_key(channel, TakeKey(self.name, claimant, self.ttl_ms, is_new=is_new))
+        self, channel: OperationChannel, contender: Contender, *, is_new: bool = False
+    ) -> Turn | KeyHolder:
+        """Return the turn of a call that is about to be sent, or the call that it repeats."""
+        names = [self.name]
+        if channel.capabilities.key_records:
+            names.append(self.name + NEXT_KEY_SUFFIX)
+        call = contender.call
+        for name in names:
+            found = await take_key(channel, TakeKey(name, call, self.ttl_ms, is_new=is_new))
+            if isinstance(found, HeldKey):
+                if found.recorded_ms >= self.ttl_ms:
+                    return Turn(name)
+                location = CallLocation(call.queue, call.group)
+                return Turn(
+                    name, marker_batch(name, call.task_id, self.ttl_ms, location, call.terms)
+                )
+            is_refused = contender.raises and found.is_shareable
+            if is_refused or contender.repeats(found, is_next=name != self.name):
+                return found
+        return Turn()
 
-    def sent_marker_batch(self, call: OutgoingMessage, held: HeldKey) -> OutgoingBatch | None:
-        """Return the marker that records that `call` has been sent, if the key needs one."""
-        if held.recorded_ms >= self.ttl_ms:
-            return None
-        return marker_batch(self.name, self.task_id, self.ttl_ms, _location_of(call))
 
+class Turn(NamedTuple):
+    """What a call has that must be sent.
 
-def _location_of(call: OutgoingMessage) -> CallLocation:
-    queue = ANY_QUEUE if call.exchange else call.routing_key
-    return CallLocation(queue, str((call.properties.headers or {}).get(GROUP_HEADER, "")))
+    lock: the key, or the lock of the next call in line, or "" if other calls have both.
+    marker: what to publish after the call, if the lock needs it.
+    """
+
+    lock: str = ""
+    marker: OutgoingBatch | None = None
 
 
 def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult) -> AnyResult:
-    """Send a task if its unique key is free, and return its result.
+    """Send a task that has a unique key, and return its result.
 
-    If another task holds the key, return that task's result instead.
+    If the task that holds the key does all of its work, return that task's result instead.
 
     Raises:
         OperationalError: the broker didn't confirm the call.
@@ -105,7 +120,7 @@ def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResul
     """
     with _Claim(app, key, batch) as claim:
         holder = app._transports.for_thread().run_operation(claim.acquire)
-        if holder is not None and holder.has_result:
+        if holder is not None:
             return handle_duplicate(app, result, key, holder.id)
         try:
             app._sender.publish(batch)
@@ -123,12 +138,12 @@ def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResul
 async def send_unique_async(
     app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
 ) -> AnyResult:
-    """Send a task if its unique key is free. This is the async version of `send_unique`."""
+    """Send a task that has a unique key. This is the async version of `send_unique`."""
     with _Claim(app, key, batch) as claim:
         holder = await app._transports.for_loop().run_operation_async(
             claim.acquire, must_finish=True
         )
-        if holder is not None and holder.has_result:
+        if holder is not None:
             return handle_duplicate(app, result, key, holder.id)
         try:
             await app._sender.publish_async(batch)
@@ -151,7 +166,10 @@ class _Claim:
     def __init__(self, app: App, key: UniqueKey, batch: OutgoingBatch) -> None:
         self._app = app
         self._key = key
-        self._call = batch.messages[-1]
+        self._contender = Contender.of(app, batch, key.task_id)
+        if key.raise_on_duplicate and not batch.is_committed:
+            self._contender = replace(self._contender, raises=True)
+        self._lock = ""
         self._is_new = _is_new_call(app, key.task_id, batch)
         self.marker: OutgoingBatch | None = None
         """What to publish after the call, if the key needs it."""
@@ -178,20 +196,19 @@ class _Claim:
             transport.start_operation(partial(_publish_marker, self.marker), must_finish=True)
 
     async def acquire(self, channel: OperationChannel) -> KeyHolder | None:
-        found = await self._key.take(channel, self._call, is_new=self._is_new)
-        holder = found if isinstance(found, KeyHolder) else None
-        if isinstance(found, HeldKey):
-            self.marker = self._key.sent_marker_batch(self._call, found)
+        found = await self._key.take(channel, self._contender, is_new=self._is_new)
+        if isinstance(found, Turn):
+            self._lock, self.marker = found
         try:
-            self._is_held.set_result(holder is None)
+            self._is_held.set_result(bool(self._lock))
         except InvalidStateError:
-            if holder is None:
-                await self.release(channel)
-        return holder
+            await self.release(channel)
+        return found if isinstance(found, KeyHolder) else None
 
     async def release(self, channel: OperationChannel) -> None:
         # The task may have been sent after all. Its worker verifies the key when the task starts.
-        await release_key(channel, self._key.name, self._key.task_id, unless_sent=True)
+        if self._lock:
+            await release_key(channel, self._lock, self._key.task_id, unless_sent=True)
 
 
 def _is_new_call(app: App, id_: str, batch: OutgoingBatch) -> bool:
@@ -296,7 +313,8 @@ def attach_key(
 ) -> None:
     """Add a call's unique key to its message, if it has one."""
     headers: Any = outgoing.properties.headers
-    headers.update(key_headers(task, call.task, (call.args, call.kwargs), call.options, headers))
+    if added := key_headers(task, call.task, (call.args, call.kwargs), call.options, headers):
+        headers.update(added | callback_headers(call.task, call.options))
 
 
 def key_to_acquire(app: App, batch: OutgoingBatch, task: Signature) -> UniqueKey | None:

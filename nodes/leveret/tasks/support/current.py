@@ -33,6 +33,8 @@ current_call: Final[ContextVar[tuple[RunnableTask[..., Any, Any], Request] | Non
     "running", default=None
 )
 """The task that is running in this context, and its request."""
+running_unique_ids: Final[list[str]] = []
+"""The calls that hold a unique key and run in this process. Their threads may lack a context."""
 _apps: Final[list[Endpoint]] = []
 _default_factories: Final[list[Callable[[], Endpoint]]] = []
 _fallback_apps: Final[list[Endpoint]] = []

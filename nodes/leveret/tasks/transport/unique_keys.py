@@ -18,8 +18,11 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import Final, NamedTuple
 
+import msgspec
+
 from leveret.client import NotFound, PreconditionFailed, Properties, Queue
 from leveret.extensions.waiting_calls import (
+    CallTerms,
     CheckedKey,
     CheckKey,
     KeyStatus,
@@ -62,6 +65,13 @@ class KeyHolder(NamedTuple):
     id: str
     location: CallLocation | None = None
     has_result: bool = True
+    terms: CallTerms = CallTerms()
+    is_revoked: bool = False
+
+    @property
+    def is_shareable(self) -> bool:
+        """Whether its result may stand for that of another call."""
+        return self.has_result and not self.is_revoked
 
 
 class HeldKey(NamedTuple):
@@ -85,7 +95,8 @@ async def take_key(channel: OperationChannel, request: TakeKey) -> HeldKey | Key
         if reply.status == "held":
             return HeldKey(reply.recorded_ms)
         if (call := reply.holder) is not None:
-            return KeyHolder(call.task_id, CallLocation(call.queue, call.group), call.has_result)
+            location = CallLocation(call.queue, call.group)
+            return KeyHolder(call.task_id, location, call.has_result, call.terms, reply.is_revoked)
         if reply.status == "sending":
             await channel.sleep(MARKER_POLL_INTERVAL_S)
         elif (holder := await markers.find_holder()) is not None:
@@ -141,11 +152,11 @@ class _MarkerReader:
             await channel.ack(marker)
             return None
         await channel.nack(marker)
-        status = await _check_holder(channel, self._key, holder, self._idle_ms)
-        if status == "taken":
-            return holder
+        checked = await _check_holder(channel, self._key, holder, self._idle_ms)
+        if checked.status == "taken":
+            return holder._replace(is_revoked=checked.is_revoked)
         # The marker is stale, unless the key has changed hands just now.
-        self._stale_holder = holder.id if status == "other" else None
+        self._stale_holder = holder.id if checked.status == "other" else None
         return None
 
     async def _wait_for_marker(self) -> None:
@@ -165,22 +176,26 @@ def _read_marker(marker: Properties) -> KeyHolder:
         location = CallLocation(
             str(headers[locks.QUEUE_HEADER]), str(headers.get(locks.GROUP_HEADER))
         )
-    return KeyHolder(str(marker.correlation_id), location, locks.NO_RESULT_HEADER not in headers)
+    terms = CallTerms()
+    with suppress(msgspec.DecodeError):
+        terms = msgspec.json.decode(str(headers.get(locks.TERMS_HEADER, "{}")), type=CallTerms)
+    has_result = locks.NO_RESULT_HEADER not in headers
+    return KeyHolder(str(marker.correlation_id), location, has_result, terms)
 
 
 async def _check_holder(
     channel: OperationChannel, key: str, holder: KeyHolder, idle_ms: int
-) -> str:
-    """Return the status of `CheckedKey`. A broker without that request only compares the holder."""
+) -> CheckedKey:
+    """Ask whether a call holds a key. A broker without that request only compares the holder."""
     if holder.location is not None and channel.capabilities.is_leveret:
         with suppress(PreconditionFailed):  # the cluster is being upgraded
             question = CheckKey(key, holder.id, holder.location.queue)
-            return (await channel.request(question, CheckedKey)).status
+            return await channel.request(question, CheckedKey)
     try:
         is_holder = await declare_key_queue(channel, key, holder.id, idle_ms, check_only=True)
     except NotFound:
-        return "free"
-    return "taken" if is_holder else "other"
+        return CheckedKey("free")
+    return CheckedKey("taken" if is_holder else "other")
 
 
 async def release_key(
@@ -245,10 +260,18 @@ async def declare_key_queue(
 
 
 def marker_batch(
-    key: str, id_: str, ttl_ms: int, location: CallLocation, *, has_result: bool = True
+    key: str,
+    id_: str,
+    ttl_ms: int,
+    location: CallLocation,
+    terms: CallTerms | None = None,
+    *,
+    has_result: bool = True,
 ) -> OutgoingBatch:
     """Return the marker message, which records that a key's task has been sent, and where."""
-    properties = locks.marker_properties(id_, ttl_ms, *location, has_result=has_result)
+    properties = locks.marker_properties(
+        id_, ttl_ms, *location, terms or CallTerms(), has_result=has_result
+    )
     return OutgoingBatch([OutgoingMessage("", key, properties, b"")])
 
 

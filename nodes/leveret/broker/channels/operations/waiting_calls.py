@@ -11,6 +11,7 @@ from leveret.broker.key_records import KeyInspector, KeyRecord, is_held_by, read
 from leveret.catalog.commands import DeclareQueue
 from leveret.extensions import waiting_calls
 from leveret.extensions.waiting_calls import CheckKey, KeyStatus, ReleasedKey, ReleaseKey, TakeKey
+from leveret.task_protocol.locks import NEXT_KEY_SUFFIX
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.transport import Format
 
@@ -39,11 +40,21 @@ async def handle_request(
     match request:
         case TakeKey():
             reply = await _take_key(channel, name, request)
+            if reply.status == "held":
+                await _leave_line(channel, name, request.call.task_id)
+            elif reply.holder is not None and not request.is_sent:
+                inspector = await _inspector(channel)
+                reply.is_revoked = await inspector.is_revoked(channel.vhost, reply.holder.task_id)
         case ReleaseKey():
             reply = await _release_key(channel, name, request)
+            if not request.unless_sent:
+                await _leave_line(channel, name, request.task_id)
         case CheckKey():
             await sync_catalog(channel)
-            reply = await (await _inspector(channel)).check(channel.vhost, request)
+            inspector = await _inspector(channel)
+            reply = await inspector.check(channel.vhost, request)
+            if reply.status == "taken":
+                reply.is_revoked = await inspector.is_revoked(channel.vhost, request.task_id)
     return lambda: reply
 
 
@@ -61,6 +72,8 @@ async def _take_key(channel: ChannelState, name: str, request: TakeKey) -> KeySt
         if lookup_queue(channel, name) is not None:
             await sync_catalog(channel)
         if (lock := lookup_queue(channel, name)) is None:
+            if (status := await _status_of_line(channel, name, request)) is not None:
+                return status
             lock, is_new = await _create_key(channel, name, request)
             if is_new:
                 channel.reply_after_catalog()
@@ -69,6 +82,27 @@ async def _take_key(channel: ChannelState, name: str, request: TakeKey) -> KeySt
         if (status := await _status_of(channel, lock, request)) is not None:
             return status
         await delete_queue(channel, lock)  # by its uid, so not the key of a quicker caller
+
+
+async def _status_of_line(channel: ChannelState, name: str, request: TakeKey) -> KeyStatus | None:
+    """Return the reply to a caller about a free key, if another call is next in line for it."""
+    lock = lookup_queue(channel, name + NEXT_KEY_SUFFIX)
+    if request.is_sent or lock is None or not _is_lock(channel, lock):
+        return None
+    if (status := await _status_of(channel, lock, request)) is None:
+        await delete_queue(channel, lock)
+        return None
+    return status if status.status in {"taken", "sending"} else None
+
+
+async def _leave_line(channel: ChannelState, name: str, task_id: str) -> None:
+    lock = lookup_queue(channel, name + NEXT_KEY_SUFFIX)
+    if lock is not None and _is_lock(channel, lock) and is_held_by(lock, task_id):
+        await delete_queue(channel, lock)
+
+
+def _is_lock(channel: ChannelState, queue: Queue) -> bool:
+    return channel.services.system_queues.get(queue.uid) == "lock"
 
 
 async def _create_key(channel: ChannelState, name: str, request: TakeKey) -> tuple[Queue, bool]:
@@ -115,8 +149,7 @@ async def _status_of(channel: ChannelState, lock: Queue, request: TakeKey) -> Ke
 async def _release_key(channel: ChannelState, name: str, request: ReleaseKey) -> ReleasedKey:
     await sync_catalog(channel)
     lock = lookup_queue(channel, name)
-    is_lock = lock is not None and channel.services.system_queues.get(lock.uid) == "lock"
-    if lock is not None and is_lock and is_held_by(lock, request.task_id):
+    if lock is not None and _is_lock(channel, lock) and is_held_by(lock, request.task_id):
         check_queue_owner(channel, lock)
         if not (request.unless_sent and await _is_in_use(channel, lock)):
             await delete_queue(channel, lock)

@@ -98,7 +98,12 @@ async def copy_to_marker(context: NodeContext, lock: Queue, record: KeyRecord) -
         return
     call = record.call
     properties = marker_properties(
-        call.task_id, COPIED_MARKER_TTL_MS, call.queue, call.group, has_result=call.has_result
+        call.task_id,
+        COPIED_MARKER_TTL_MS,
+        call.queue,
+        call.group,
+        call.terms,
+        has_result=call.has_result,
     )
     marker = encode_record(encode_route("", lock.name), properties.encode(0), b"")
     async with run_channel(InProcessChannel(context.services, lock.vhost, "")) as channel:

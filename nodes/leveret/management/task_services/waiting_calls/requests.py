@@ -16,6 +16,8 @@ from leveret.extensions.waiting_calls import CheckedKey, CheckKey
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.leaders import LeaderTooOld
+from leveret.management.task_services.revocations.store import RevocationStore
+from leveret.task_protocol.revocations import applies
 
 from .keys import check_key, copy_to_marker, find_use
 
@@ -36,6 +38,11 @@ class ClusterKeyInspector:
 
     async def mark(self, lock: Queue, record: KeyRecord) -> None:
         await _until_answered(partial(copy_to_marker, self._context, lock, record))
+
+    async def is_revoked(self, vhost: str, task_id: str) -> bool:
+        store = RevocationStore(self._context, vhost)
+        times = await _until_answered(partial(store.look_up, [task_id]))
+        return applies(task_id, times.get(task_id, 0), self._context.services.now_ms() / 1000)
 
 
 async def _until_answered[T](ask: Callable[[], Awaitable[T]]) -> T:

@@ -19,7 +19,7 @@ import trio
 
 from leveret.client import ClientError, OwnershipLost, lowlevel
 from leveret.extensions.resumption import Announce, Announced, digest_of
-from leveret.extensions.waiting_calls import KeyCall, TakeKey
+from leveret.extensions.waiting_calls import CallTerms, KeyCall, TakeKey
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.locks import KEY_HEADER
@@ -29,6 +29,7 @@ from leveret.tasks.exceptions import InvalidTaskError
 from leveret.tasks.execution.runner import REPLACED, TaskResult
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.sending.duplicates import terms_of
 from leveret.tasks.sending.message_groups import GROUP_HEADER, retry_headers
 from leveret.tasks.sending.unique import inherits_key, key_headers
 from leveret.tasks.support.public_data import printable
@@ -219,7 +220,7 @@ class UniqueKeyManager:
                     await line.freed.wait()
 
     async def _try_key(self, line: _Line, key: str, request: Request) -> HeldKey | KeyHolder:
-        call = KeyCall(request.id, *_location_of(request), has_result=not is_step(request))
+        call = KeyCall(request.id, *_location_of(request), not is_step(request), _terms_of(request))
         question = TakeKey(key, call, _key_ttl_ms(request), is_sent=True)
         async with line.asking:
             return await self._transport.run_operation(partial(take_key, request=question))
@@ -283,7 +284,9 @@ class UniqueKeyManager:
         request = call.request
         key = str(request.headers[KEY_HEADER])
         location = location or _location_of(request)
-        marker = marker_batch(key, request.id, ttl_ms, location, has_result=not is_step(request))
+        marker = marker_batch(
+            key, request.id, ttl_ms, location, _terms_of(request), has_result=not is_step(request)
+        )
         await self._transport.send(marker, owner=self._ownership.claim_for(call))
 
     async def _renew_periodically(
@@ -396,6 +399,10 @@ class UniqueKeyManager:
 
 def _location_of(request: Request) -> CallLocation:
     return CallLocation(request.delivery_info["queue"], str(request.headers.get(GROUP_HEADER, "")))
+
+
+def _terms_of(request: Request) -> CallTerms:
+    return terms_of(request.properties.get("application_headers") or {})
 
 
 def _key_ttl_ms(request: Request) -> int:
