@@ -225,8 +225,11 @@ def run_eagerly(
     if task_result.state == REPLACED:
         inherited = {"task_id": request.id, LABELS_OPTION: labels}
         replacement = cast("EagerResult[Any]", apply(add_options(task_result.value.sig, inherited)))
-        for batch in app._results.eager_outputs.pop(request.id, ()):
+        later = app._results.eager_outputs.pop(request.id, ())
+        for batch in later:
             output.append(replace(batch, offset=len(output)))
+        if output and not later:
+            _add_attempt(output, [], replacement.state)
         # For a failed chord, `get` raises the error of the failed header task.
         captured = capture(replacement.get)
         value = captured.error if isinstance(captured, Error) else replacement.result
@@ -266,8 +269,8 @@ def _add_attempt(output: list[EntryBatch], emitted: list[Entry], state: str) -> 
     """Add the batches that a worker would store for an attempt."""
     author = Author(new_id())
     output.append(EntryBatch(OUTPUT, author, 0, emitted, offset=len(output)))
-    if state == states.SUCCESS:
-        output.append(EntryBatch(CLOSED, author, 0, [], offset=len(output)))
+    if state in states.READY_STATES:
+        output.append(EntryBatch(CLOSED, author, 0, [], offset=len(output), state=state))
 
 
 def _prepare_result_storage(app: App, task: RunnableTask[..., Any, Any]) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from leveret.client import (
@@ -79,19 +80,8 @@ class CallPublisher:
         """Return where an attempt's entries go, and the function that publishes them."""
         app = self._app
         request = attempt.request
-
-        async def send(messages: list[OutgoingMessage]) -> None:
-            batch = OutgoingBatch(messages)
-            if (messages[0].properties.headers or {})[STATE_HEADER] == LOG:  # not worth a wait
-                await self._transport.send(batch, owner=self._ownership.claim_for(attempt))
-            else:
-                await self.send(attempt, batch)
-
-        if is_step(request) and isinstance(key := request.headers.get(KEY_HEADER), str):
-            run = RunRecord(app, self._transport, request.reply_to or "", key, send)
-            if isinstance(restarts := request.headers.get(RESTARTS_HEADER), int):
-                run.restarts = restarts
-            return run.place(Author(new_id(), request.retries + 1, request.id)), run.send
+        if (run := self._run_record(attempt)) is not None:
+            return run.place(_step_author(request)), run.send
         call_number = Report.from_headers(request.headers).call_number
         author = Author(new_id(), attempt_number(request), call_number=call_number)
         lifetime = keep_header(app.conf.result_expires)
@@ -100,7 +90,34 @@ class CallPublisher:
             # Keeping results forever says nothing about a call that has none.
             lifetime = {NO_END_HEADER: True, **keep_header(app.conf.result_expires or ABANDONED_S)}
         stream = None if has_stream else stream_queue(RESULT_STREAM, app.conf.result_expires)
-        return RecordPlace(request.id, author, lifetime, stream), send
+        return RecordPlace(request.id, author, lifetime, stream), partial(
+            self._send_entries, attempt
+        )
+
+    async def replace_interrupted_output(self, attempt: Attempt, state: str) -> None:
+        """Let a step's repeat after a crash replace the earlier output, even if it has none."""
+        if attempt.record is not None and attempt.record.has_sent_output:
+            return
+        if self.keeps_records and (run := self._run_record(attempt)) is not None:
+            success = state if state == states.SUCCESS else ""
+            await run.replace_output([_step_author(attempt.request)], success)
+
+    def _run_record(self, attempt: Attempt) -> RunRecord | None:
+        request = attempt.request
+        if not (is_step(request) and isinstance(key := request.headers.get(KEY_HEADER), str)):
+            return None
+        send = partial(self._send_entries, attempt)
+        run = RunRecord(self._app, self._transport, request.reply_to or "", key, send)
+        if isinstance(restarts := request.headers.get(RESTARTS_HEADER), int):
+            run.restarts = restarts
+        return run
+
+    async def _send_entries(self, attempt: Attempt, messages: list[OutgoingMessage]) -> None:
+        batch = OutgoingBatch(messages)
+        if (messages[0].properties.headers or {})[STATE_HEADER] == LOG:  # not worth a wait
+            await self._transport.send(batch, owner=self._ownership.claim_for(attempt))
+        else:
+            await self.send(attempt, batch)
 
     async def send_states(self, call: ReceivedCall, messages: list[OutgoingMessage]) -> None:
         """Publish intermediate states. Other failures are only logged, so that the task continues.
@@ -202,3 +219,8 @@ def _is_reply_queue_result(outgoing: OutgoingMessage) -> bool:
     destination = outgoing.routing_key
     is_kept = destination == RESULT_STREAM or is_history_queue(destination)
     return not is_kept and not is_call(outgoing)
+
+
+def _step_author(request: message.Request) -> Author:
+    is_repeat = bool(request.delivery_info.get("redelivered"))
+    return Author(new_id(), request.retries + is_repeat + 1, request.id)

@@ -202,6 +202,9 @@ class TaskFinalizer:
             await call.record.finish()  # before a retry or a follow-up can begin
             if result.state in {states.RETRY, REPLACED}:
                 await call.record.mark_next_attempt()
+        has_run = result.state in {states.SUCCESS, states.RETRY, REPLACED}
+        if request.delivery_info.get("redelivered") and has_run and isinstance(call, Attempt):
+            await self.publisher.replace_interrupted_output(call, result.state)
         if call.context is not None and call.context.has_paused:
             batch = await call.context.take_prepared(result)
         is_retried_in_place = False
