@@ -44,7 +44,7 @@ async def test_states_and_results_need_no_worker() -> None:
             _, done, failed, cancelled = runs = [seen.run(name) for name in names]
             await done._send_async(Reopen("invalid", epoch="0.0"))
             found = [await run.status_async() for run in runs]
-            assert ["RUNNING", "SUCCESS", "FAILURE", "FAILURE"] == found
+            assert ["RUNNING", "SUCCESS", "FAILURE", "CANCELLED"] == found
             assert "x" * 150_000 == await done
             with pytest.raises(Cancelled):
                 await cancelled
@@ -129,7 +129,7 @@ async def test_a_status_shows_the_effect_of_an_earlier_signal_or_cancel(
         await workflow.run("a").signal_async("size", 1)
         assert "SUCCESS" == await workflow.run("a").status_async()
         await workflow.run("b").cancel_async()
-        assert "FAILURE" == await workflow.run("b").status_async()
+        assert "CANCELLED" == await workflow.run("b").status_async()
 
 
 async def test_polls_after_a_signal_ask_a_worker_only_once() -> None:

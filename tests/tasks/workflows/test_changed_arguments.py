@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from leveret.task_protocol.histories import records
+from leveret.tasks import App
 from leveret.tasks.workflows.calls import arguments_text
 from tests.support.management.workflows import RUNS, serving
 
@@ -217,3 +218,42 @@ async def test_an_argument_may_move_between_position_and_keyword(
         await run.signal_async("other")
         await trio.sleep(5)
         assert status == await run.status_async()
+
+
+@pytest.mark.parametrize("method", ["call", "start", "signal"])
+async def test_the_code_accepts_changed_arguments_for_one_step(method):
+    app = App("mails", backend="rpc://", set_as_current=False)
+    code = {"text": "Welcome", "price": 5, "accepts": False}
+
+    @app.workflow(name="inbox")
+    async def inbox(flow, text=""):
+        await flow.wait_for("end")
+
+    @app.workflow(name="main")
+    async def main(flow):
+        caller = flow.with_options(accept_changed_arguments=code["accepts"])
+        first = {"call": [echo], "start": [inbox], "signal": [inbox.run("1"), "mail"]}[method]
+        await getattr(caller, method)(*first, code["text"])
+        price = await flow.call(echo, code["price"])
+        await flow.wait_for("end")
+        return price
+
+    async with serving(app) as here:
+        await inbox.start_async("1")
+        run = await main.start_async("7")
+        await trio.sleep(5)
+        code["text"] = "Welcome aboard"
+        await run.signal_async("wake")
+        await trio.sleep(5)
+        shown = await here.api.get(f"{RUNS}/main/7")
+        assert f"flow.with_options(accept_changed_arguments=True).{method}(" in shown["reason"]
+
+        code.update(accepts=True, price=6)
+        await run.signal_async("wake")
+        await trio.sleep(70)
+        assert await run.status_async() == "PAUSED"  # by the other step
+
+        code["price"] = 5
+        await run.signal_async("end")
+        assert await run == 5
+        assert not (await here.api.get(f"{RUNS}/main/7"))["warnings"]

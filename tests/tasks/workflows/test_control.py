@@ -337,9 +337,7 @@ async def test_a_schedule_starts_runs(app, leveret_worker, autojump_clock, note,
     [
         ({"retries": -1}, "retries must be 0 or more"),
         ({"retry_on": [KeyError]}, "an exception class or a tuple"),
-        ({"timeout": -1}, "must be between 0"),
-        ({"retries": 1}, "apply only to functions"),
-        ({"id": 1}, "applies only to workflows"),
+        ({"heartbeat_timeout": -1}, "must be between 0"),
     ],
 )
 async def test_a_wrong_option_is_explained(app, leveret_worker, autojump_clock, options, text):

@@ -57,7 +57,7 @@ async def test_a_follower_sees_a_pause_and_a_cancel(app, leveret_worker, done, k
             if update.state == "PAUSED":
                 await run.cancel_async(force=True)
                 await trio.sleep(3)
-    assert ["RUNNING", "PAUSED", "FAILURE"] == done
+    assert ["RUNNING", "PAUSED", "CANCELLED"] == done
     assert isinstance(update.info, Cancelled)
 
 

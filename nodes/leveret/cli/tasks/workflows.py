@@ -95,8 +95,8 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
     if broken:
         raise VerificationFailed(
             f"your new code is incompatible with {broken} of the {checked} unfinished workflow "
-            "runs, so deploying it would pause them. Use flow.version() to keep the old code for "
-            "these runs"
+            "runs, so deploying it would pause them. Follow the advice above, or use "
+            "flow.version() to keep the old code for these runs"
         )
     echo_escaped(f"This code can continue all open runs: {checked} checked.")
 

@@ -248,6 +248,9 @@ class StepDone(StepRecord):
 
     kind = "done"
 
+    has_new_run: bool | None = None
+    """Whether `flow.start` has begun the run whose ID it has chosen, or None if that is unknown."""
+
 
 class StepError(StepRecord):
     """A record whose body is the error of a call."""

@@ -95,7 +95,7 @@ _FIELDS_BY_TYPE: Final[dict[type[Record], _Fields]] = {
     records.AcceptArguments: {},
     records.StepStarted: {**_STEP_FIELDS, "is_cancellable": _Flag("reason", "cancellable")},
     records.StepSent: {**_STEP_FIELDS, "acks_late": _Flag("reason", "acks late", "task")},
-    records.StepDone: _STEP_FIELDS,
+    records.StepDone: {**_STEP_FIELDS, "has_new_run": _Flag("reason", "new run", "same run")},
     records.StepFailed: _ERROR_FIELDS,
     records.AttemptFailed: _ERROR_FIELDS,
     records.StepClosed: {

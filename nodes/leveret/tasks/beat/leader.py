@@ -29,6 +29,8 @@ from leveret.client import ClientError, TimedOut, lowlevel
 from leveret.client.errors import is_permanent
 from leveret.common.backoff import Backoff
 from leveret.task_protocol import clock
+from leveret.task_protocol.histories.names import checked_history_queue_name
+from leveret.task_protocol.histories.run_states import ENDED_STATES
 from leveret.task_protocol.ids import id_text, new_id
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
 from leveret.task_protocol.periodic import (
@@ -60,12 +62,15 @@ from leveret.tasks.sending import unique
 from leveret.tasks.sending.destinations import Capture
 from leveret.tasks.sending.duplicates import Contender
 from leveret.tasks.sending.message_builder import after_publish_notifier, sent_events
+from leveret.tasks.sending.option_checks import REPLACES_HEADER, RUN_ID_HEADER, is_workflow
 from leveret.tasks.sending.own_ids import CallStart, numbers_in
 from leveret.tasks.sending.signature import Signature
+from leveret.tasks.support import tenants
 from leveret.tasks.support.async_bridge import run_in_thread
 from leveret.tasks.transport import unique_keys
 from leveret.tasks.transport.async_transport import declare_bound_queue
 from leveret.tasks.workflows.lock import NO_TIMEOUT_CONSUMER_ARGUMENTS
+from leveret.tasks.workflows.state_reader import find_state
 
 from .entries import LONG_AGO, PeriodicEntry
 from .lock import RETAKE_INTERVAL_S, hold_lock
@@ -714,6 +719,23 @@ class Beat:
         call = SentCall(id_, _now_ms(), may_be_duplicate=is_resent)
         self._status.activities[entry.name].add_calls([call])
 
+    async def _reuse_run_id(
+        self, transport: AsyncTransport, entry: PeriodicEntry, call: Signature
+    ) -> None:
+        """Give a tick's run the entry's name as its ID, so that any scheduler finds it."""
+        if not is_workflow(self.app, entry.task) or entry.options.get("task_id"):
+            raise ImproperlyConfigured(
+                "skip_if_open needs a workflow, and an entry without task_id. For a task, use "
+                "@app.task(unique=True)"
+            )
+        headers = call.options.get("headers") or {}
+        run_id = tenants.scoped_id(tenants.for_call(headers), entry.name)
+        run = checked_history_queue_name(entry.task, run_id)
+        found = await transport.run_operation(partial(find_state, run))
+        if found is not None and found.start_id and found.state not in ENDED_STATES:
+            raise _Skipped("its last run is still open")
+        call.options["headers"] = {**headers, RUN_ID_HEADER: run_id, REPLACES_HEADER: True}
+
     async def _send_call(
         self,
         transport: AsyncTransport,
@@ -736,6 +758,8 @@ class Beat:
             evaluate_lazy_arguments(entry.kwargs),
             {**entry.options, "task_id": id_},
         )
+        if call.options.pop("skip_if_open", False):
+            await self._reuse_run_id(transport, entry, call)
         if own_id:  # All schedulers give a tick the same number.
             call.options[CALL_NUMBER_HEADER] = int(due.timestamp() * 1000) * 1000
         if registered_task := self.app.tasks.find(entry.task):

@@ -238,6 +238,7 @@ CALL_OPTIONS: Final[Mapping[str, CallOption]] = {
     "link_error": CallOption(_MESSAGE, _check_links, reach=Reach.EVERY),
     "chain": CallOption(Way.CALL | Way.MEMBER | Way.REPLACEMENT, traits=Trait.PLUMBING),
     "chord": CallOption(Way.CALL | Way.MEMBER, None, Trait.REQUEST | Trait.PLUMBING, Reach.LAST),
+    "skip_if_open": CallOption(Way.PERIODIC | Way.WORKFLOW),
     # Unique calls
     "unique_key": CallOption(_NEW_CALL),
     "unique_for": CallOption(_NEW_CALL),

@@ -473,7 +473,7 @@ class Results:
         self, task_id: str, *, is_task: bool, blocks: bool
     ) -> tuple[FollowedTask, Callable[[], None]]:
         """Read a task's current and later states, until the returned function is called."""
-        make_listener = partial(FollowedTask, self.cache, self._decode_reply)
+        make_listener = partial(FollowedTask, self.cache, self.decode_reply)
         if not (is_task and (self.cache.has_final_state(task_id) or self.is_pushed(task_id))):
             return self._join_watcher(task_id, make_listener, -RECENT_STATES, blocks=blocks)
         task = make_listener(task_id)

@@ -25,7 +25,11 @@ if TYPE_CHECKING:
 
 RUN_ID_HEADER: Final = "run-id"
 """The entry of a signature's `headers` option that chooses the ID of the run."""
-_RUN_HEADERS: Final = frozenset({RUN_ID_HEADER, tenants.HEADER, "periodic_task_name"})
+REPLACES_HEADER: Final = "replaces-run"
+"""The entry that lets the run replace one that has its ID, and has ended."""
+_RUN_HEADERS: Final = frozenset(
+    {RUN_ID_HEADER, REPLACES_HEADER, tenants.HEADER, "periodic_task_name"}
+)
 """django-celery-beat adds the last one to all its calls."""
 
 

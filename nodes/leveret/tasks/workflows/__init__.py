@@ -10,7 +10,16 @@ See docs/guides/workflows.md.
 """
 
 from .context import StepContext, current_step
-from .errors import Cancelled, Mismatch, NoAnswer, RunEnded, StepCancelled, TimedOut, UnknownRun
+from .errors import (
+    Cancelled,
+    Mismatch,
+    NoAnswer,
+    RunEnded,
+    RunExists,
+    StepCancelled,
+    TimedOut,
+    UnknownRun,
+)
 from .flow import Flow, Lock, StepCaller
 from .nursery import Nursery
 from .workflow import Run, Workflow
@@ -24,6 +33,7 @@ __all__ = [
     "Nursery",
     "Run",
     "RunEnded",
+    "RunExists",
     "StepCaller",
     "StepCancelled",
     "StepContext",

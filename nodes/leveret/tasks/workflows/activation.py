@@ -68,6 +68,7 @@ from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, TimedOut, UnknownRun
 from .large_runs import BYTES_PER_LINGER_S, LARGE_RUN_WAKEUPS_MAX, LargeRuns
 from .reader import RECORDS_PER_CHECKPOINT, HistoryReader
 from .replay import Replay
+from .second_starts import refuse_other_starts
 from .state_reader import find_state, has_failed
 from .steps import StepExecutor
 from .writer import UNSTORABLE_ERRORS, RunWriter, publish_confirmed, to_task_meta
@@ -880,7 +881,11 @@ class WorkflowActivation:
                 self._wakeups.remove(wakeup)
                 await self.ack_wakeup(wakeup)
 
+    async def _refuse_other_starts(self) -> None:
+        await refuse_other_starts(self._workflow, self.reader, self._writer)
+
     async def _answer_queries(self) -> None:
+        await self._refuse_other_starts()
         while self.reader.queries:
             query = self.reader.queries.pop(0)
             self._was_queried = True
@@ -897,7 +902,7 @@ class WorkflowActivation:
             state = run_states.PAUSED if is_paused else run_states.RUNNING
             if self._history.awaits_place:
                 state = run_states.WAITING
-            await self._writer.reply(query, state if end is None else end.status)
+            await self._writer.reply(query, state if end is None else end.state)
         elif self._pause_error is not None:
             await self._writer.refuse(query, f"can't be replayed: {self._pause_error}")
         elif query.name not in handlers:
@@ -1080,6 +1085,7 @@ class WorkflowActivation:
         expires = self._workflow.keep_s < math.inf
         keep_ms = int(self._workflow.keep_s * 1000) if expires else 0
         expiry = retention.create_expiry(history, self._expiry_rule, messages.now_ms() + keep_ms)
+        await self._refuse_other_starts()
         requests = list(history.pending_requests.values())
         # The expiry must not delete a history whose result was lost, unless that expires, too.
         if requests == [start] and start.reply_to == RESULT_STREAM and self._outlives_results():
@@ -1124,6 +1130,7 @@ class WorkflowActivation:
         """Answer late requests, and delete the history when it has expired."""
         handled_wakeups = list(self._wakeups)
         history = self._history
+        await self._refuse_other_starts()
         expiries = self._wakeups_of_kind(Expiry)
         try:
             meta = TaskMeta.from_wire(self._replay.decode_body(end))

@@ -56,6 +56,10 @@ class UnknownRun(CeleryError, LookupError):
         )
 
 
+class RunExists(CeleryError):
+    """A start did nothing, because a run with other arguments has its ID."""
+
+
 class RunEnded(CeleryError):
     """The run has ended, so it can't get a signal."""
 

@@ -30,7 +30,7 @@ from typing import (
 )
 from uuid import UUID
 
-from leveret.task_protocol.histories.records import Signal
+from leveret.task_protocol.histories.records import Signal, StepDone
 from leveret.task_protocol.histories.signal_keys import SignalKey, key_text
 from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.task_protocol.keys import run_id_text
@@ -47,11 +47,13 @@ from .context import running_function
 from .errors import Cancelled, Mismatch
 from .misfits import convert_or_pause, keep_plain
 from .nursery import BranchGroup, Nursery
-from .options import Duration, ErrorClasses, StepOptions, to_seconds
+from .options import NO_OPTIONS, Duration, ErrorClasses, StepOptions, to_seconds
 from .progress import progress_info
 from .replay import Replay
 from .scheduler import NextKey, SignalHandler, Step, StepKind, suspend_branch
 from .signal_filter import SignalFilter, is_wrong_call
+from .stored.histories import has_current_rules
+from .stored.step_options import ignored_options
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -72,6 +74,11 @@ class RunHandle(Protocol):
     """The part of `Run` that a workflow needs to address another run."""
 
     id: str
+    _is_new: bool | None
+
+    @property
+    def is_new(self) -> bool | None:
+        """Whether the step that returned this object has begun the run."""
 
     def signal(self, name: str, payload: object = ..., *, key: SignalKey | None = None) -> None:
         """Send a signal."""
@@ -203,12 +210,13 @@ class StepCaller:
     ) -> RunHandle:
         if not isinstance(workflow, WorkflowDefinition):
             raise TypeError(f"flow.start takes a workflow, not {workflow!r}")
+        self._check_options("start", workflow.name)
         workflow.check(args, kwargs)
         call = self._snapshot(workflow, args, kwargs)
         name = f"start {workflow.name}"
         arguments = calls.arguments_text(call)
         self._check_keys(name, arguments.whole)
-        run_id = await self._await_step(
+        step = self._new_step(
             "send",
             name,
             call=call,
@@ -216,7 +224,30 @@ class StepCaller:
             arguments=arguments.digests(),
             function=_function_of(workflow),
         )
-        return workflow.run(run_id)
+        run = workflow.run(await suspend_branch(step))
+        done = self._replay.history.results[step.step_id]
+        has_new_run = done.has_new_run if isinstance(done, StepDone) else None
+        run._is_new = has_new_run if self._options.run_id else True
+        return run
+
+    @_must_be_awaited
+    async def signal(
+        self,
+        run: RunHandle,
+        name: str,
+        payload: object = True,  # noqa: FBT002 - any value
+        *,
+        key: SignalKey | None = None,
+    ) -> None:
+        """Send a signal to another run as a step. The signal arrives exactly once.
+
+        key: the other run ignores the signal if anybody has sent it one with this name and key.
+        """
+        self._check_options("signal", name)
+        keyword = {} if key is None else {"key": key_text(key)}
+        call = self._snapshot(run.signal, (name, payload), keyword)
+        digests = calls.arguments_text(partial(call, run.id)).digests()
+        await self._await_step("send", f"signal {name}", call=call, arguments=digests)
 
     async def _call(
         self, call: calls.BoundCall, key_name: str, context: Context, *, on_asyncio: bool = False
@@ -240,7 +271,7 @@ class StepCaller:
         else:
             qualname = self._options.name or calls.qualified_name(target, self._workflow.function)
             name = calls.short_name_in(qualname) if self._options.name else calls.short_name(target)
-        self._options.check_for(kind)
+        self._check_options(kind, name)
         arguments = calls.arguments_text(call, self._workflow.function)
         self._check_keys(name, arguments.whole)
         step = self._new_step(
@@ -267,6 +298,12 @@ class StepCaller:
         call = calls.snapshot(function, args, kwargs)
         self._scheduler.check_awaited(call)
         return call
+
+    def _check_options(self, kind: str, name: str) -> None:
+        replay = self._replay
+        assert replay.history.start is not None
+        is_current = has_current_rules(replay.history.start) and replay.follows_current_rules()
+        self._options.check_for(kind, name, tolerated=() if is_current else ignored_options(kind))
 
     def _convert_result(self, step: Step, target: object, value: object, subject: str) -> Any:
         on_misfit = partial(keep_plain, self._replay, step.step_id, subject)
@@ -350,7 +387,7 @@ class Flow(StepCaller):
 
     def __init__(self, workflow: WorkflowDefinition, replay: Replay, id_: str) -> None:
         assert replay.history.start is not None
-        super().__init__(workflow, replay, StepOptions())
+        super().__init__(workflow, replay, NO_OPTIONS)
         self.id = tenants.unscoped_id(replay.history.tenant, id_)
         self._running_handler_count = 0
         seed = f"{replay.history.start.id} {replay.history.restart_count}"
@@ -399,8 +436,9 @@ class Flow(StepCaller):
         never_retry_on: ErrorClasses = (),
         id: str | int | UUID | None = None,  # noqa: A002 - as in `Workflow.start`
         name: str = "",
+        accept_changed_arguments: bool = False,
     ) -> StepCaller:
-        """Return an object whose `call` and `start` use these options. Times are in seconds.
+        """Return an object whose `call`, `start` and `signal` use these options, in seconds.
 
         - `timeout`: the limit for one attempt of a function, or for a whole task or child.
         - `total_timeout`: the limit for all attempts, and the waits before them.
@@ -411,6 +449,9 @@ class Flow(StepCaller):
         - `retry_on`, `never_retry_on`: the exception classes to retry, and not to retry.
         - `id`: the run ID of a workflow.
         - `name`: the recorded name of a function that you have moved or renamed.
+        - `accept_changed_arguments`: don't pause a run that has recorded other arguments.
+
+        A step raises TypeError for an option that doesn't apply to it, and names the right one.
         """
         backoff_s = to_seconds(backoff)
         options = StepOptions(
@@ -426,6 +467,7 @@ class Flow(StepCaller):
             run_id="" if id is None else run_id_text(id),
             stored_run_id="" if id is None else str(id),
             name=name,
+            accepts_changed_arguments=accept_changed_arguments,
         )
         return StepCaller(self._workflow, self._replay, options)
 
@@ -687,24 +729,6 @@ class Flow(StepCaller):
     def lock(self) -> Lock:
         """Return a new lock for the branches and handlers of this run: `async with lock`."""
         return Lock(self)
-
-    @_must_be_awaited
-    async def signal(
-        self,
-        run: RunHandle,
-        name: str,
-        payload: object = True,  # noqa: FBT002 - any value
-        *,
-        key: SignalKey | None = None,
-    ) -> None:
-        """Send a signal to another run as a step. The signal arrives exactly once.
-
-        key: the other run ignores the signal if anybody has sent it one with this name and key.
-        """
-        keyword = {} if key is None else {"key": key_text(key)}
-        call = self._snapshot(run.signal, (name, payload), keyword)
-        digests = calls.arguments_text(partial(call, run.id)).digests()
-        await self._await_step("send", f"signal {name}", call=call, arguments=digests)
 
     @overload
     def on_signal[F: Callable[..., object]](self, function: F, /) -> F: ...

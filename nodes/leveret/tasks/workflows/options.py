@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Container
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final, overload
@@ -14,6 +15,48 @@ ErrorClasses = type[Exception] | tuple[type[Exception], ...]
 WAIT_MAX_S: Final = 10 * 365 * 86_400
 """The maximum duration of a workflow's wait, which is the longest delay that the broker
 supports."""
+
+_RETRY_OPTIONS: Final = (
+    *("retries", "retry_on", "never_retry_on"),
+    *("backoff", "backoff_factor", "backoff_max"),
+)
+_KINDS_BY_OPTION: Final = {
+    **dict.fromkeys((*_RETRY_OPTIONS, "heartbeat_timeout", "name"), ("function",)),
+    **dict.fromkeys(("timeout", "total_timeout"), ("function", "task", "workflow")),
+    "id": ("workflow", "start"),
+}
+_TITLES: Final = {
+    "function": "the function",
+    "task": "the task",
+    "workflow": "the child workflow",
+    "start": "flow.start of",
+    "signal": "the signal",
+}
+_WORKFLOW_ADVICE: Final = {
+    "": "Give this option to the steps inside that workflow",
+    "name": "Use its own option: @app.workflow(name=…)",
+}
+_ADVICE: Final = {
+    "function": {"": "Only a workflow's run has an ID"},
+    "task": {
+        "retries": "Use its own options: @app.task(autoretry_for=(Exception,), max_retries=…)",
+        "retry_on": "Use its own option: @app.task(autoretry_for=…)",
+        "never_retry_on": "Use its own option: @app.task(dont_autoretry_for=…)",
+        "backoff": "Use its own option: @app.task(retry_backoff=…)",
+        "backoff_factor": "Its own retry_backoff doubles. Or call self.retry(countdown=…) in it",
+        "backoff_max": "Use its own option: @app.task(retry_backoff_max=…)",
+        "heartbeat_timeout": "Use its own option: @app.task(time_limit=…)",
+        "name": "Use its own option: @app.task(name=…)",
+        "": "A task's ID is always the step's key",
+    },
+    "workflow": _WORKFLOW_ADVICE,
+    "start": {
+        **_WORKFLOW_ADVICE,
+        **dict.fromkeys(("timeout", "total_timeout"), "Use its own: @app.workflow(timeout=…)"),
+    },
+    "signal": {"": "A signal takes only accept_changed_arguments"},
+}
+"""For each kind of step, what to do instead of an option. "" stands for all other options."""
 
 
 @overload
@@ -53,6 +96,7 @@ class StepOptions:
     stored_run_id: str = ""
     """The same ID as 2.0.0 has recorded it, which differs for an enum, for example."""
     name: str = ""
+    accepts_changed_arguments: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.retries, int | float) or not self.retries >= 0:
@@ -73,15 +117,37 @@ class StepOptions:
         limits = (self.timeout_s, self.total_timeout_s)
         return min((limit for limit in limits if limit is not None), default=None)
 
-    def check_for(self, kind: str) -> None:
-        """Raise TypeError if an option would have no effect on this kind of step."""
-        if kind != "function" and (self.retries or self.heartbeat_timeout_s is not None):
-            raise TypeError(
-                f"retries and heartbeat_timeout apply only to functions, not to a {kind}. A task "
-                "has its own options, such as autoretry_for and time_limit"
-            )
-        if kind != "workflow" and self.run_id:
-            raise TypeError(f"the option id applies only to workflows, not to a {kind}")
+    def check_for(self, kind: str, name: str, *, tolerated: Container[str] = ()) -> None:
+        """Raise TypeError if an option would have no effect on a step.
+
+        kind: function, task, workflow, start or signal.
+        tolerated: the options that the step may ignore.
+        """
+        if self is NO_OPTIONS:
+            return
+        for option, is_given in self._given().items():
+            if is_given and kind not in _KINDS_BY_OPTION[option] and option not in tolerated:
+                advice = _ADVICE[kind].get(option) or _ADVICE[kind][""]
+                raise TypeError(
+                    f"flow.with_options({option}=…) doesn't apply to {_TITLES[kind]} {name}. "
+                    f"{advice}"
+                )
+
+    def _given(self) -> dict[str, bool]:
+        default = NO_OPTIONS
+        return {
+            "retries": bool(self.retries),
+            "retry_on": self.retry_on is not default.retry_on,
+            "never_retry_on": bool(self.never_retry_on),
+            "backoff": self.backoff_s != default.backoff_s,
+            "backoff_factor": self.backoff_factor != default.backoff_factor,
+            "backoff_max": self.backoff_max_s != 100 * self.backoff_s,
+            "heartbeat_timeout": self.heartbeat_timeout_s is not None,
+            "timeout": self.timeout_s is not None,
+            "total_timeout": self.total_timeout_s is not None,
+            "id": bool(self.run_id),
+            "name": bool(self.name),
+        }
 
     def deadline_ms(self, opened_ms: int) -> float:
         """Return when the time for all attempts is up."""
@@ -99,3 +165,6 @@ class StepOptions:
         except OverflowError:
             delay_s = math.inf
         return float(min(delay_s, self.backoff_max_s, WAIT_MAX_S))
+
+
+NO_OPTIONS: Final = StepOptions()

@@ -445,7 +445,8 @@ class Replay:
         self.scheduler.changed_steps[step] = None
 
     def _compare_arguments(self, step: Step, record: StepRecord) -> None:
-        if record is not self.history.steps.get(step.step_id):
+        is_first = record is self.history.steps.get(step.step_id)
+        if not is_first or step.options.accepts_changed_arguments:
             return
         is_same = not record.arguments or _has_same_arguments(step, record)
         if is_same and self._has_same_child(step, record):
@@ -456,6 +457,7 @@ class Replay:
             f"step {step.step_id} ({step.name})",
             f" ({self.scheduler.awaiting_line(step)})",
             is_accepted=record.position <= self.history.accepted_position,
+            remedy=f"write {_accepting_line(step)} there, or ",
         )
 
     def _has_same_child(self, step: Step, record: StepRecord) -> bool:
@@ -478,7 +480,14 @@ class Replay:
             self.direct_sends.may_send = False
 
     def _report_change(
-        self, record: Record, subject: str, title: str, line: str, *, is_accepted: bool
+        self,
+        record: Record,
+        subject: str,
+        title: str,
+        line: str,
+        *,
+        is_accepted: bool,
+        remedy: str = "",
     ) -> None:
         """Raise `Mismatch` for other arguments than the recorded ones, or only warn."""
         text = (
@@ -491,7 +500,7 @@ class Replay:
             is_strict = histories.checks_arguments(self.history, record)
         if is_strict and not is_accepted:
             raise Mismatch(
-                f"{text}. Correct the code. If the recorded results are still right, use "
+                f"{text}. Correct the code. If the recorded results are still right, {remedy}use "
                 "resume_run with --accept-changed-arguments"
             )
         self.warn(subject, text)
@@ -501,6 +510,13 @@ class Replay:
         if len(self.warnings) < WARNINGS_MAX:
             body = text.encode(errors="replace")
             self.warnings.append(StepWarning(subject=step_id, body=body))
+
+
+def _accepting_line(step: Step) -> str:
+    """Return the code with which a step accepts changed arguments."""
+    method, _, name = step.name.partition(" ") if step.kind == "send" else ("call", "", step.name)
+    arguments = f"…, {name!r}" if method == "signal" else name.rpartition(".")[2]
+    return f"flow.with_options(accept_changed_arguments=True).{method}({arguments}, …)"
 
 
 def _has_same_arguments(step: Step, record: StepRecord) -> bool:

@@ -98,6 +98,8 @@ class Step:
     after_record_number: int = 0
     """The position in the history of the record that led to this step."""
     begun_record: StepRecord | None = None
+    has_new_run: bool | None = None
+    """Whether the step has begun the run whose ID it has chosen."""
     is_sent: bool = False
     is_cancelled: bool = False
     """Whether the step's branch was cancelled. The branch still waits until the step's call has

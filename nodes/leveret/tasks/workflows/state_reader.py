@@ -96,7 +96,6 @@ async def read_state(
         reply, end = await _read(run, channel, _part_bytes(channel) if with_end else 0)
         is_waiting = reply.state == run_states.RUNNING and reply.lacks_place
         status = run_states.WAITING if is_waiting else reply.state
-        status = run_states.FAILURE if status == run_states.CANCELLED else status
         return StoredState(status, reply.start_id, end, reply.input_id, reply.input_at_ms)
     return None
 

@@ -62,6 +62,7 @@ from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, original_error
 from .reader import HistoryReader
 from .replay import Replay
 from .scheduler import Step
+from .second_starts import ChosenStart
 from .state_reader import check_receiver
 from .stored import histories, plain_values
 from .workflow import Run, Workflow
@@ -622,18 +623,22 @@ class StepExecutor:
             if step.step_id in self._history.reopened_children:
                 await self._reopen_child(names.history_queue_name(step.name, run_id or key), key)
             arguments = call.args, call.keywords
-            await self._writer.send(
-                call.func.start_message(
-                    key,
-                    run_id or key,
-                    arguments,
-                    reply_to,
-                    tenant=self._history.tenant,
-                    inherited_labels=self._history.labels,
-                    record_format=histories.child_format(self._history) if reply_to else None,
-                    parent=self._history.start,
-                )
+            outgoing = call.func.start_message(
+                key,
+                run_id or key,
+                arguments,
+                reply_to,
+                tenant=self._history.tenant,
+                inherited_labels=self._history.labels,
+                record_format=histories.child_format(self._history) if reply_to else None,
+                parent=self._history.start,
             )
+            if not run_id:
+                await self._writer.send(outgoing)
+                return
+            start = ChosenStart(call.func, outgoing, call.func._if_exists)
+            await start.send_as_step(self._writer, awaits_result=reply_to is not None)
+            step.has_new_run = start.is_new
         else:
             await self._writer.send_task(self._task_message(step))
 
@@ -739,6 +744,7 @@ class StepExecutor:
         record: StepRecord
         if meta.status == states.SUCCESS:
             record = self._make_record(StepDone, step)
+            record.has_new_run = step.has_new_run
         else:
             record = self._error_record(step, meta, retry_at_ms)
         messages.set_record_value(record, meta.to_wire(), self._conf.result_serializer)

@@ -70,7 +70,11 @@ from leveret.tasks.results.updates import Update, Updates
 from leveret.tasks.sending.destinations import destination_for
 from leveret.tasks.sending.labels import inherit_labels, own_labels
 from leveret.tasks.sending.message_groups import GROUP_HEADER, group_name, ordered_headers
-from leveret.tasks.sending.option_checks import RUN_ID_HEADER, followed_workflow_error
+from leveret.tasks.sending.option_checks import (
+    REPLACES_HEADER,
+    RUN_ID_HEADER,
+    followed_workflow_error,
+)
 from leveret.tasks.sending.outbox.on_commit import send_on_commit
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
@@ -86,6 +90,7 @@ from .options import WAIT_MAX_S, Duration, to_seconds
 from .replay import Replay
 from .result_waiter import ResultWaiter
 from .run_record import RunOutput
+from .second_starts import ChosenStart, IfExists, check_option
 from .sent_records import SentRecords
 from .signal_sources import MessageToSignal, SignalSource
 from .state_reader import (
@@ -173,6 +178,7 @@ class Workflow[**P, T](WorkflowDefinition):
         self._labels: Labels = {}
         self._call_options: Mapping[str, Any] = {}
         """The options of the signature from which this copy was made."""
+        self._if_exists: IfExists | None = None
         self._sent_records = SentRecords()
         self.__doc__ = function.__doc__
 
@@ -212,6 +218,20 @@ class Workflow[**P, T](WorkflowDefinition):
         workflow._call_options = options
         return workflow
 
+    def with_options(self, *, if_exists: IfExists | None = None) -> Self:
+        """Return this workflow with a rule for the starts whose run ID is in use.
+
+        Use it as in `order.with_options(if_exists="replace").start("order-7", 7)`, or with
+        `flow.call` and `flow.start`.
+
+        - `"replace"`: delete a run that has ended, and start a new one.
+        - `"cancel"`: the same, but first cancel an open run, and wait for its end.
+        """
+        check_option(if_exists)
+        changed = copy(self)
+        changed._if_exists = if_exists
+        return changed
+
     def delay(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Start a run, and return it.
 
@@ -222,11 +242,18 @@ class Workflow[**P, T](WorkflowDefinition):
         return self._start_once(self._start, self._new_run(), args, kwargs)
 
     def start(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
-        """Start the run with this ID, or return it if it exists."""
+        """Start the run with this ID, or return it if it exists and has the same arguments.
+
+        Raises:
+            RunExists: it has other arguments. `with_options` can replace it instead.
+        """
         return self._start_once(self._start, self.run(id), args, kwargs)
 
     def _start(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
-        destination_for(self.app).submit(self.app, self._prepare_start(run, args, kwargs), run)
+        batch = self._prepare_start(run, args, kwargs)
+        if run._chosen_start is not None:
+            run._chosen_start.make_room()
+        destination_for(self.app).submit(self.app, batch, run)
         return run
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
@@ -234,7 +261,7 @@ class Workflow[**P, T](WorkflowDefinition):
         return await self._start_async(self._new_run(), args, kwargs)
 
     async def start_async(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
-        """Start the run with this ID from trio or asyncio code, or return it if it exists."""
+        """Like `start`, for trio and asyncio."""
         return await self._start_async(self.run(id), args, kwargs)
 
     async def _start_async(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
@@ -242,7 +269,10 @@ class Workflow[**P, T](WorkflowDefinition):
 
         async def start() -> Run[T]:
             await self.app._results.prepare_reply_to()
-            await destination.submit_async(self.app, self._prepare_start(run, args, kwargs), run)
+            batch = self._prepare_start(run, args, kwargs)
+            if run._chosen_start is not None:
+                await run._chosen_start.make_room_async()
+            await destination.submit_async(self.app, batch, run)
             return run
 
         blocking = partial(self._start_once, self._start, run, args, kwargs)
@@ -250,6 +280,14 @@ class Workflow[**P, T](WorkflowDefinition):
 
     def s(self, *args: P.args, **kwargs: P.kwargs) -> Signature[T]:
         """Return a signature that starts a run, for schedules and outboxes."""
+        if self._if_exists:
+            raise TypeError(
+                f"{self.name}: a signature can't have if_exists. Use start or start_on_commit. In "
+                "a schedule, use the option skip_if_open"
+            )
+        return self._signature_with(args, kwargs)
+
+    def _signature_with(self, args: Any, kwargs: Any) -> Signature[T]:
         self.check(args, kwargs)
         return inherit_labels(Signature(self.name, args, kwargs, app=self.app), self._labels)
 
@@ -273,8 +311,18 @@ class Workflow[**P, T](WorkflowDefinition):
         parameters = signature_of(self.function).parameters.values()
         takes_using = any(one.name == "using" or one.kind is one.VAR_KEYWORD for one in parameters)
         using = None if takes_using else kwargs.pop("using", None)
-        headers = {RUN_ID_HEADER: run._address.stored_id, **tenants.to_headers(run._address.tenant)}
-        call = self.s(*args, **kwargs).set(task_id=start_id, headers=headers)
+        headers: dict[str, object] = {
+            RUN_ID_HEADER: run._address.stored_id,
+            **tenants.to_headers(run._address.tenant),
+        }
+        if self._if_exists == "cancel":
+            raise TypeError(
+                f"{self.name}: a start on commit can't wait for the end of a cancelled run. Use "
+                "if_exists='replace', or call start from a task"
+            )
+        if self._if_exists:
+            headers[REPLACES_HEADER] = True
+        call = self._signature_with(args, kwargs).set(task_id=start_id, headers=headers)
         send_on_commit(self.app, call, partial(self.app.call, call), using=using)
         run._result = self.app.AsyncResult(start_id)
         run._may_start_later = True
@@ -408,13 +456,15 @@ class Workflow[**P, T](WorkflowDefinition):
             start_id if is_generated_id(str(start_id)) else tenants.scoped_id(tenant, start_id)
         )
         run_id = str(headers.get(RUN_ID_HEADER, default_id))
-        return self._with_options(options).start_message(
+        outgoing = self._with_options(options).start_message(
             start_id,
             run_id,
             (call.args, call.kwargs),
             None if options.get("ignore_result") else options.get("reply_to"),
             tenant=tenant,
         )
+        if_exists: IfExists | None = "replace" if headers.get(REPLACES_HEADER) else None
+        return ChosenStart(self, outgoing, if_exists).message
 
     def _start_once(
         self, start: Callable[..., Run[T]], run: Run[T], args: Any, kwargs: Any
@@ -442,7 +492,10 @@ class Workflow[**P, T](WorkflowDefinition):
             inherited_labels=destination_for(self.app).labels(),
         )
         run._result = self.app.AsyncResult(start_id)
-        return OutgoingBatch([start])
+        if address.is_generated:
+            return OutgoingBatch([start])
+        run._chosen_start = ChosenStart(self, start, self._if_exists)
+        return OutgoingBatch([run._chosen_start.message])
 
 
 def _expiry_ms(expires: object) -> int:
@@ -479,6 +532,17 @@ class Run[T]:
         self._result: AsyncResult[T] | None = None
         """The result object of the run, if this object started the run."""
         self._may_start_later = False
+        self._chosen_start: ChosenStart | None = None
+        self._is_new = True if is_generated else None
+
+    @property
+    def is_new(self) -> bool | None:
+        """Whether the call that returned this object has begun the run, instead of finding it.
+
+        It is None if the broker hasn't answered that call, as in an outbox or an open pipeline,
+        and after `Workflow.run`.
+        """
+        return self._is_new if self._chosen_start is None else self._chosen_start.is_new
 
     @property
     def _history_queue(self) -> str:
@@ -567,9 +631,10 @@ class Run[T]:
         """
         self._answer(self.id)._check_results_enabled()
         name = f"run {self.id} of {self._workflow.name}"
+        source = RunStates(self._app, self._address)
         return Updates(
-            RunStates(self._app, self._address),
-            self._to_update,
+            source,
+            partial(self._to_update, source),
             timeout,
             name,
             self._app._transports.alarm_note,
@@ -591,10 +656,11 @@ class Run[T]:
             self._app._transports.alarm_note,
         )
 
-    def _to_update(self, meta: TaskMeta) -> Update:
+    def _to_update(self, source: RunStates, meta: TaskMeta) -> Update:
         result = self._answer(self.id)
         info = result._decode(meta)
-        return Update(meta.status, self._typed(info) if meta.status == run_states.SUCCESS else info)
+        state = source.state_of(meta, info)
+        return Update(state, self._typed(info) if state == run_states.SUCCESS else info)
 
     def _waiter(self, answer: AsyncResult[Any], watch: Watch) -> ResultWaiter:
         watch.id = answer.id
@@ -691,7 +757,7 @@ class Run[T]:
         return convert_to(answer, as_type)
 
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
-        """Return WAITING (for a limit), RUNNING or PAUSED, or in the end SUCCESS or FAILURE."""
+        """Return WAITING (for a limit), RUNNING, PAUSED, SUCCESS, FAILURE or CANCELLED."""
         deadline = self._start_deadline(timeout)
         stored = deadline.run(partial(self._look_up, self._read_state, deadline))
         if stored is None:
