@@ -79,9 +79,10 @@ def _instance(random, annotation, value):
     name = f"Box{random.getrandbits(32)}"
     define = random.choice([dataclasses.make_dataclass, msgspec.defstruct, None])
     if define is not None:
-        return define(name, [("it", annotation)])(value)
+        kind = globals()[name] = define(name, [("it", annotation)])
+        return kind(value)
     config = {"arbitrary_types_allowed": True}
-    model = pydantic.create_model(name, __config__=config, it=(annotation, ...))
+    model = globals()[name] = pydantic.create_model(name, __config__=config, it=(annotation, ...))
     return model.model_construct(it=value)  # as after an assignment, which pydantic doesn't check
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, overload
 
 from .core.message import BaseMessage
-from .restoring import restore
+from .restoring import Restorer
 from .serializers import DEFAULT_SERIALIZERS, JSON, MSGPACK, RAW, Serializer
-from .type_tags import TYPES_HEADER, read_header
-from .typed_values import ValidationError, classes_in, converter, is_typed
+from .type_tags import EXACT_MARK, TYPES_HEADER, read_header
+from .typed_values import ValidationError, builtin_base, classes_in, converter, has_keys, is_typed
 
 
 class Undecodable(ValueError):
@@ -29,6 +30,11 @@ class Decoder:
         is_checked = annotation not in (object, Any) and (strict or is_typed(annotation))
         self._annotation = annotation
         self._convert = converter(annotation) if is_checked else None
+        # A message of built-in types has no tags, so only the annotation knows of a tuple.
+        is_shaped = has_keys(annotation, lambda key: key in (int, float)) or any(
+            kind in (tuple, set, frozenset) or builtin_base(kind) for kind in classes_in(annotation)
+        )
+        self._reshape = converter(annotation) if is_shaped else None
         self._by_content_type = {one.content_type: one for one in serializers}
         self._by_media_type = {_media_type(one.content_type): one for one in serializers}
         # Many publishers send JSON without a content type.
@@ -53,15 +59,29 @@ class Decoder:
                 f"the body cannot be decoded with the content type {serializer.content_type}: "
                 f"{error}"
             ) from error
-        if self._convert is None:
-            return value
         try:
-            if TYPES_HEADER not in message.headers:
-                return self._convert(value)
-            tag = read_header(message.headers[TYPES_HEADER], message.body)
-            return restore(value, tag, self._annotation)
+            if TYPES_HEADER in message.headers and serializer is not RAW:
+                return self._restore(value, message.headers[TYPES_HEADER], message.body)
+            return self._converted(value)
         except ValidationError as error:
             raise Undecodable(f"the body doesn't fit the handler's annotation: {error}") from error
+
+    def _restore(self, value: object, header: object, body: bytes) -> object:
+        if (tag := read_header(header, body)) is None:
+            return self._converted(value)
+        is_exact = str(header).endswith(EXACT_MARK)
+        restorer = Restorer(keeps_fields=True, allows_excerpts=True, is_exact=is_exact)
+        if self._convert is None:
+            return restorer.restore_unchecked(value, tag, self._annotation)
+        return restorer.restore(value, tag, [self._annotation])
+
+    def _converted(self, value: object) -> object:
+        if self._convert is not None:
+            return self._convert(value)
+        if self._reshape is not None:
+            with suppress(ValidationError):  # plain data is checked only on request
+                return self._reshape(value)
+        return value
 
     def may_want_bytes(self, message: BaseMessage, error: Exception) -> bool:
         """Return whether a handler may have failed because the annotation `bytes` is missing."""

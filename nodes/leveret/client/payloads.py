@@ -13,9 +13,10 @@ from leveret.amqp import Properties
 from leveret.amqp.fields import Value
 
 from .core.content import Body, body_bytes, header_template
-from .round_trips import refuse_changes, tag_of
+from .round_trips import checked_tag, header_for, refuse_changes
 from .serializers import JSON, MSGPACK, Serializer
-from .type_tags import TYPES_HEADER, is_builtin, write_header
+from .tagging import Tagger
+from .type_tags import TYPES_HEADER, is_builtin
 from .typed_values import is_typed_class
 
 
@@ -66,12 +67,12 @@ def with_type_tags(properties: Properties, value: object, body: bytes) -> Proper
     Raises:
         ValueChanged: a typed value wouldn't arrive as it is.
     """
-    tag = None if is_builtin(value) else tag_of(value)
-    if tag is None:
+    if is_builtin(value) or (tag := (tagger := Tagger(checked_tag)).describe(value)) is None:
         return properties
     refuse_changes(tag)
     properties = _copy_properties(properties)
-    properties.headers = {**(properties.headers or {}), TYPES_HEADER: write_header(tag, body)}
+    header = header_for(value, tag, tagger, body)
+    properties.headers = {**(properties.headers or {}), TYPES_HEADER: header}
     return properties
 
 

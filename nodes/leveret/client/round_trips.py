@@ -1,4 +1,4 @@
-"""Tries out at the sender whether a typed value will arrive as it is.
+"""Writes the header with a value's tags, and tries out whether typed values arrive as they are.
 
 A value that would get another meaning is refused. One that only changes its type causes a warning.
 """
@@ -15,17 +15,21 @@ from datetime import datetime, time
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
+from .class_tags import CLASS, marked, path_of
 from .restoring import Restorer
+from .shared_tags import compact_tag
+from .tagging import Tagger
 from .type_tags import (
+    EXACT_MARK,
     PLAIN_TYPES,
     Tag,
     changed_error,
-    class_name,
-    container_tag,
-    describe,
     fields_of,
+    tags_in,
+    write_header,
 )
 from .typed_values import as_json, convert, to_plain
+from .zone_tags import zone_tag
 
 log = logging.getLogger("leveret.client")
 
@@ -33,30 +37,51 @@ _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 _warned_classes: Final[WeakSet[type]] = WeakSet()
 
 
-def tag_of(value: object) -> Tag | None:
-    """Return a value's tag. It notes which of the typed values in it wouldn't survive.
+def header_for(value: object, tag: Tag, tagger: Tagger, body: bytes) -> str:
+    """Return the header for a value to which `tagger` has given `tag`.
 
     Raises:
-        TypeError, ValueError: a typed value can't be serialized.
+        ValueError: the header would be too long.
+    """
+    try:
+        header = write_header(tag, body)
+    except ValueError:
+        header = write_header(compact_tag(value, tagger) or tag, body)
+    return header + EXACT_MARK * tagger.is_exact
+
+
+def checked_tag(value: object, tag: Tag) -> Tag:
+    """Return an instance's tag, with a note if the instance wouldn't survive.
+
+    Raises:
+        TypeError, ValueError: it can't be serialized.
     """
     kind: type = type(value)
-    if kind in PLAIN_TYPES or fields_of(kind) is None:
-        return container_tag(value, tag_of) or describe(value)
-    tag = describe(value)
-    data = to_plain(value)
-    assert tag is not None
+    has_keys = any(one.kind == "dict" for one in tags_in(tag))  # JSON may turn them into text
+    data = as_json(value) if has_keys else to_plain(value)
+    restorer = Restorer(own_classes=_classes_in(value))
     try:
-        restored = Restorer({class_name(one): one for one in _classes_of(value)}).restore(
-            data, tag, [kind]
-        )
+        restored = restorer.restore(data, marked(tag, CLASS), [kind])
     except Exception as error:  # noqa: BLE001 - a validator may raise anything
-        try:
-            convert(data, kind)
+        tag = tag._replace(change=str(error)[:200], is_invalid=True)
+        try:  # without an annotation, the fields get whatever they held
+            restored = restorer.restore(data, marked(tag, CLASS), [Any])
         except Exception:  # noqa: BLE001
-            return tag._replace(change=str(error)[:200], is_invalid=True)
-        return tag._replace(change=str(error)[:200])
+            return tag._replace(is_invalid=not _fits(data, kind))
     change = find_change(value, restored)
-    return tag._replace(change=change) if change else tag
+    return tag._replace(change=change, is_invalid=False) if change else tag
+
+
+def _classes_in(value: object) -> dict[str, type]:
+    classes: set[type] = set(map(type, _walk(value)))
+    return {path_of(kind): kind for kind in classes}
+
+
+def _fits(data: object, kind: type) -> bool:
+    with suppress(Exception):  # a validator may raise anything
+        convert(data, kind)
+        return True
+    return False
 
 
 def _walk(value: object) -> Iterator[Any]:
@@ -76,19 +101,11 @@ def _walk(value: object) -> Iterator[Any]:
             pending += [getattr(one, name, None) for name in fields_of(kind) or ()]
 
 
-def _classes_of(value: object) -> set[type]:
-    """Return the classes in a value, if it has a generic class that the receiver may specialize."""
-    found: set[type] = set(map(type, _walk(value)))
-    return found if any(getattr(kind, "__parameters__", ()) for kind in found) else set()
-
-
 def refuse_changes(tag: Tag | None) -> None:
     """Raise ValueChanged if a tagged value would arrive as something else, unnoticed."""
-    if tag is not None:
-        if tag.change and not tag.is_invalid:
-            raise changed_error(tag)
-        for part in tag.parts:
-            refuse_changes(part)
+    for one in tags_in(tag):
+        if one.change and not one.is_invalid:
+            raise changed_error(one)
 
 
 # Comparing values
@@ -145,6 +162,8 @@ def _changes(sent: Any, received: Any, path: str) -> Iterator[_Change]:
             yield _Change(f"the length of {where} changes")
         for index, (old, new) in enumerate(zip(sent, received, strict=False)):
             yield from _changes(old, new, f"{path}[{index}]")
+    elif _loses_zone(sent, received):
+        yield _Change(f"{where} loses its time zone")
     elif _is_equal(sent, received):
         return
     elif _has_masked_secret(sent, received):
@@ -162,6 +181,11 @@ def _changes(sent: Any, received: Any, path: str) -> Iterator[_Change]:
         yield _Change(f"{where} gets another value")
     else:
         yield _Change(retyped, _is_same_data(sent, received))
+
+
+def _loses_zone(sent: object, received: object) -> bool:
+    are_times = isinstance(sent, datetime | time) and isinstance(received, datetime | time)
+    return are_times and zone_tag(sent) not in (None, zone_tag(received))  # type: ignore[arg-type]
 
 
 def _field_changes(sent: Any, received: Any, path: str) -> Iterator[_Change]:

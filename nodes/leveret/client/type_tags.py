@@ -1,8 +1,7 @@
 """Type tags: what a value loses when it becomes plain data, carried in a header of its message.
 
-The body stays plain data, so any program can read it. The tags say which member of a union or which
-subclass was sent, and which fields were unset. A receiver looks for a tag's class only among the
-classes that its own annotation allows, so a message never makes it import anything.
+The body stays plain data, so any program can read it. The tags say which class was sent, and which
+fields were unset. `tagging.py` finds them, and `restoring.py` reads them.
 """
 
 # ruff: noqa: ANN401 - values of any type
@@ -12,36 +11,35 @@ import dataclasses
 import json
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
 from functools import cache, lru_cache
 from marshal import dumps as marshal_dumps
 from types import NoneType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from .typed_values import (
-    ValidationError,
-    is_pydantic_class,
-    is_typed_class,
-)
+from .typed_values import ValidationError, is_pydantic_class
 
 TYPES_HEADER: Final = "x-leveret-types"
+EXACT_MARK: Final = " "
+"""Ends a header whose tags are exact. A reader that doesn't know this mark skips it."""
 HEADER_LENGTH_MAX: Final = 60_000
 """All headers of a message must fit into one frame."""
 _COMPRESS_ABOVE: Final = 500
 _DECOMPRESSED_BYTES_MAX: Final = 16 * 1024 * 1024
-PLAIN_TYPES: Final = frozenset({str, int, float, bool, NoneType})
-_SCALARS: Final[dict[str, type]] = {
+PLAIN_TYPES: Final[frozenset[type]] = frozenset({str, int, float, bool, NoneType})
+SCALARS: Final[dict[str, type]] = {
     kind.__name__: kind for kind in (datetime, date, time, timedelta, UUID, Decimal, bytes)
 }
 NUMBER_KEYS: Final[dict[str, type]] = {"int": int, "float": float}
 """JSON turns these into strings if they are the keys of a dictionary."""
 SEQUENCES: Final[dict[str, type]] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
-LEAVES: Final = _SCALARS | NUMBER_KEYS
+LEAVES: Final = SCALARS | NUMBER_KEYS
+SIGNATURE_KEYS: Final = {"task", "args", "kwargs", "options"}
+"""A dictionary with these keys is a call of another task."""
 
 
 class ValueChanged(ValidationError):
@@ -60,9 +58,8 @@ class Tag(NamedTuple):
     order: for each item, its index in `parts`. It is empty if `parts` simply repeat.
     fields: the names of the fields that `parts` describe. An excluded field is always among them,
         because the data doesn't show whether it was set.
-    bases: the typed base classes, for a receiver that doesn't have the class itself. An enum has
-        none. If its value won't do for its member, this says where to find its class instead.
-        For a datetime, it names the zone.
+    bases: the typed base classes, for a receiver that doesn't have the class itself. Before them
+        may stand where the class is (`class_tags.py`). A time has its zone here (`zone_tags.py`).
     change: why the value doesn't survive, if it converts to something else.
     is_invalid: the value doesn't even fit the annotations of its own class.
     """
@@ -83,6 +80,25 @@ class Tag(NamedTuple):
         if len(self.order) != count or min(self.order) < 0 or max(self.order) >= len(self.parts):
             return [None] * count
         return [self.parts[index] for index in self.order]
+
+
+class Tagged:
+    """Decoded data that stands for a typed value, and keeps its tag while it is passed on."""
+
+    tag: Tag
+
+
+def has_typed_parts(tag: Tag | None) -> bool:
+    """Return whether a container's tag says more than that some keys are numbers."""
+    return tag is not None and any(part and part.kind not in NUMBER_KEYS for part in tag.parts)
+
+
+def tags_in(tag: Tag | None) -> Iterator[Tag]:
+    """Yield a tag and those of its parts, at any depth."""
+    if tag is not None:
+        yield tag
+        for part in tag.parts:
+            yield from tags_in(part)
 
 
 # Writing tags
@@ -137,26 +153,6 @@ def tag_with_parts(kind: str, tags: list[Tag | None]) -> Tag | None:
 
 def _are_plain(values: Iterable[object]) -> bool:
     return PLAIN_TYPES.issuperset(map(type, values))
-
-
-def describe(value: Any) -> Tag | None:
-    """Return a value's tag, without checking whether the value survives."""
-    kind: type = type(value)
-    if kind in PLAIN_TYPES:
-        return None
-    if isinstance(value, Enum):
-        return Tag(class_name(kind))
-    if (fields := fields_of(kind)) is None:
-        scalar = next((name for name, one in _SCALARS.items() if isinstance(value, one)), None)
-        return container_tag(value, describe) if scalar is None else Tag(scalar)
-    tags = {
-        name: tag
-        for name, field in fields.items()
-        if (tag := describe(getattr(value, name, None))) or field.is_excluded
-    }
-    given = getattr(value, "__pydantic_fields_set__", fields)
-    unset = tuple(name for name in fields if name not in given)
-    return Tag(class_name(kind), tuple(tags.values()), (), tuple(tags), unset, _base_names(kind))
 
 
 def changed_error(tag: Tag) -> ValueChanged:
@@ -268,8 +264,3 @@ def class_name(kind: type) -> str:
 def short_name(name: str) -> str:
     """Return a `class_name` without its module."""
     return name.partition(":")[2]
-
-
-@lru_cache(maxsize=1024)
-def _base_names(kind: type) -> tuple[str, ...]:
-    return tuple(class_name(one) for one in kind.__mro__[1:] if is_typed_class(one))

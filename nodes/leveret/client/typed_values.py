@@ -7,16 +7,21 @@ the rest. Both are imported on first use.
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
 import inspect
 import json
+import logging
+import operator
 import re
 import sys
 import typing
 from annotationlib import Format, get_annotations
+from collections import abc
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from datetime import date, time, timedelta
+from contextvars import ContextVar
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
@@ -24,14 +29,39 @@ from types import SimpleNamespace, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, overload
 from uuid import UUID
 
+log = logging.getLogger("leveret.client")
+
 Converter = Callable[[object], Any]
 SCALAR_TYPES: Final = (date, time, timedelta, UUID, Decimal)
 _NESTING_MAX: Final = 32
+_COPIES: Final[dict[type, Callable[[Any, Any], object]]] = {
+    datetime: lambda kind, value: kind.combine(datetime.date(value), datetime.timetz(value)),
+    date: lambda kind, value: kind(value.year, value.month, value.day),
+    time: lambda kind, value: kind(
+        value.hour, value.minute, value.second, value.microsecond, value.tzinfo, fold=value.fold
+    ),
+    timedelta: lambda kind, value: kind(value.days, value.seconds, value.microseconds),
+    UUID: lambda kind, value: kind(value.hex),
+    str: lambda kind, value: kind(str.__str__(value)),
+    tuple: lambda kind, value: getattr(kind, "_make", kind)(value),
+    **dict.fromkeys((bool, int, float, Decimal, bytes, dict, list, set, frozenset), operator.call),
+}
+"""For each built-in type, how to copy a value from or to a subclass."""
 _BASE_CLASSES: Final = {
     "enum": ("Enum", "IntEnum", "StrEnum", "Flag", "IntFlag"),
     "msgspec": ("Struct",),
     "pydantic.main": ("BaseModel",),
 }
+
+
+form_guard: Final[ContextVar[Callable[[], bool]]] = ContextVar("form_guard", default=lambda: True)
+"""Is asked before code gets a value in a form that release 2.0 didn't give it, such as an instance
+without an annotation. A run that has begun there keeps the earlier form."""
+
+
+def may_use_new_form() -> bool:
+    """Ask the `form_guard`. A run records the question, so ask only if the forms differ."""
+    return form_guard.get()()
 
 
 class ValidationError(ValueError):
@@ -110,6 +140,20 @@ def is_typed(annotation: object) -> bool:
     return any(is_typed_class(one) for one in classes_in(annotation))
 
 
+def has_keys(
+    annotation: object, test: Callable[[object], bool], _parents: tuple[object, ...] = ()
+) -> bool:
+    """Return whether an annotation mentions a mapping whose keys' annotation passes a test."""
+    if annotation in _parents:  # a recursive alias
+        return False
+    bare = unwrap(annotation)
+    origin = get_origin(bare)
+    parts = get_args(bare)
+    if isinstance(origin, type) and issubclass(origin, Mapping) and parts and test(parts[0]):
+        return True
+    return any(has_keys(part, test, (*_parents, annotation)) for part in parts)
+
+
 def is_typed_class(kind: type) -> bool:
     """Return whether the instances of a class are typed values."""
     return not _is_bare_base(kind) and (
@@ -117,6 +161,34 @@ def is_typed_class(kind: type) -> bool:
         or dataclasses.is_dataclass(kind)
         or hasattr(kind, "__struct_fields__")
         or is_pydantic_class(kind)
+    )
+
+
+@lru_cache(maxsize=1024)
+def builtin_base(kind: type) -> type | None:
+    """Return the type as which a subclass travels, such as `dict` for `Counter`, or else None."""
+    if kind in _COPIES or issubclass(kind, Enum) or typing.is_typeddict(kind):
+        return None
+    is_data_class = dataclasses.is_dataclass(kind) or hasattr(kind, "__required_keys__")
+    return None if is_data_class else next((one for one in kind.__mro__ if one in _COPIES), None)
+
+
+def as_subclass(value: object, kind: type) -> object:
+    """Return a built-in value as the subclass that an annotation names. Other values stay.
+
+    Raises:
+        ValidationError: the value isn't enough to build that class.
+    """
+    base = builtin_base(kind)
+    if base is None or type(value) is not base or isinstance(value, kind) or not may_use_new_form():
+        return value
+    with suppress(Exception):  # a constructor may raise anything
+        copy = _COPIES[base](kind, value)
+        if copy == value and not getattr(copy, "__dict__", None):  # no attribute was sent
+            return copy
+    raise ValidationError(
+        f"only a {base.__name__} can be sent, which isn't enough to build a {kind.__name__}. "
+        f"Annotate it as `{base.__name__}`, or send a dataclass"
     )
 
 
@@ -153,11 +225,13 @@ def classes_in(annotation: object, _parents: tuple[object, ...] = ()) -> Iterato
         yield from classes_in(part, (*_parents, annotation))
 
 
-def annotations_of(target: Callable[..., object]) -> dict[str, Any]:
+def annotations_of(target: Callable[..., object], *, is_patient: bool = False) -> dict[str, Any]:
     """Return the annotations of a callable's parameters and "return", or of a class's fields.
 
     An annotation that can't be resolved is left out, for example if its class is imported only for
     type checkers.
+
+    is_patient: keep what can be resolved of an annotation that mentions a typed class.
     """
     while isinstance(target, partial):
         target = target.func
@@ -172,13 +246,61 @@ def annotations_of(target: Callable[..., object]) -> dict[str, Any]:
         names = getattr(owner, "__globals__", None) or getattr(module, "__dict__", {})
         for name, annotation in get_annotations(owner, format=Format.FORWARDREF).items():
             resolved.pop(name, None)  # that of a base class
-            with suppress(Exception):
-                holder = SimpleNamespace(
-                    __annotations__={name: annotation},
-                    __type_params__=getattr(owner, "__type_params__", ()),
-                )
+            holder = SimpleNamespace(
+                __annotations__={name: annotation},
+                __type_params__=getattr(owner, "__type_params__", ()),
+            )
+            try:
                 resolved |= typing.get_type_hints(holder, names, include_extras=True)
+            except Exception:  # noqa: BLE001
+                if is_patient:
+                    resolved |= _partly_resolved(owner, name, holder, names)
     return resolved
+
+
+def _partly_resolved(owner: Any, name: str, holder: object, names: Any) -> dict[str, Any]:  # noqa: ANN401
+    """Resolve an annotation with the standard library's generics, and `Any` for other names."""
+    text = get_annotations(owner, format=Format.STRING)[name]
+    words = re.findall(r"(?<![\w.])[^\W\d]\w*", text)
+    missing = [one for one in words if one not in names and not hasattr(builtins, one)]
+    hints: dict[str, Any] = {}
+    stand_ins: dict[str, Any] = {}
+    for _ in range(len(missing) + 1):
+        try:
+            hints = typing.get_type_hints(holder, names, stand_ins, include_extras=True)
+            break
+        except NameError as error:
+            word = str(error.name)
+            stand_ins[word] = getattr(abc, word, None) or getattr(typing, word, Any)
+        except Exception:  # noqa: BLE001 - such as `Any[int]`
+            break
+    if not any(is_typed(one) for one in (*hints.values(), *map(names.get, words))):
+        return {}
+    if unknown := [word for word, one in stand_ins.items() if one is Any and word != "Any"]:
+        _warn_once(
+            f"the annotation `{name}: {text}` of {owner.__qualname__} can't convert all plain "
+            f"data, because {unknown[0]} isn't defined. Import it outside `if TYPE_CHECKING`"
+        )
+    return hints
+
+
+@lru_cache(maxsize=1024)
+def _warn_once(text: str) -> None:
+    log.warning("%s", text)
+
+
+def field_annotations(kind: type) -> dict[str, Any]:
+    """Return the annotations of a class's fields, as far as they can be resolved."""
+    whole, partly = _field_annotations(kind)
+    return partly if len(partly) > len(whole) and may_use_new_form() else whole
+
+
+@lru_cache(maxsize=1024)
+def _field_annotations(kind: type) -> tuple[dict[str, Any], dict[str, Any]]:
+    if hasattr(kind, "model_fields"):
+        hints = {name: info.annotation for name, info in kind.model_fields.items()}
+        return hints, hints
+    return annotations_of(kind), annotations_of(kind, is_patient=True)
 
 
 def unwrap(annotation: object) -> object:
@@ -288,6 +410,8 @@ def _dump_model(value: object) -> object:
     kind: type = type(value)
     if is_lazy_text(value):
         return str.__str__(str(value))  # msgspec refuses a subclass, such as `SafeString`
+    if (base := builtin_base(kind)) is not None:
+        return _COPIES[base](base, value)
     if not is_pydantic_class(kind):
         raise TypeError(
             f"{kind.__name__} cannot be serialized. Use plain data, a dataclass, a pydantic model "
@@ -373,7 +497,17 @@ def _convert_other_class(kind: type, data: object) -> object:
     """Convert to a class that msgspec doesn't know. msgspec checks the result's type."""
     if is_pydantic_class(kind):
         return _convert_with_pydantic(_model_adapter(kind), data)
-    return _convert_parts(kind, data) if get_origin(kind) is Iterable else data
+    origin = get_origin(kind) or kind
+    if isinstance(origin, type) and (base := builtin_base(origin)) and not isinstance(data, origin):
+        return as_subclass(convert(data, _with_item_types(base, get_args(kind))), origin)
+    return _convert_parts(kind, data) if origin is Iterable and get_args(kind) else data
+
+
+def _with_item_types(base: Any, arguments: tuple[object, ...]) -> object:  # noqa: ANN401
+    """Return a built-in type with a subclass's arguments, as `dict[K, Any]` for `Counter[K]`."""
+    if not arguments or base not in (dict, list, set, frozenset):
+        return base
+    return base[(*arguments, Any)[: 2 if base is dict else 1]]
 
 
 def _convert_parts(annotation: object, data: object) -> object:
@@ -442,7 +576,7 @@ def _convert_union(members: Iterable[object], data: object) -> object:
 
 def _convert_fields(kind: type, data: object) -> object:
     given = convert(data, dict)
-    annotations = annotations_of(kind)
+    annotations = field_annotations(kind)
     names = getattr(kind, "__struct_fields__", None) or [
         field.name for field in dataclasses.fields(kind) if field.init
     ]

@@ -38,7 +38,7 @@ from leveret.tasks.execution.follow_ups import build_successors
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.protocol.tagged import as_sent, untag
 from leveret.tasks.protocol.validation_errors import public_lines
 from leveret.tasks.results.cache import state_message
 from leveret.tasks.sending.destinations import OutboxRow
@@ -109,7 +109,7 @@ def sent_call(app, *args, **options):
 
 def arrived(app, value, **options):
     sent = sent_call(app, value, **options)
-    return untag(message.decode(sent.properties, sent.body, ACCEPT).args)[0][0]
+    return as_sent(message.decode(sent.properties, sent.body, ACCEPT).args)[0]
 
 
 @pytest.mark.parametrize("serializer", ["json", "msgpack"])
@@ -215,7 +215,8 @@ def test_an_enum_that_the_receiver_lacks_never_arrives_as_its_value(app, monkeyp
         patch.delitem(sys.modules, __name__)
         first, coat = message.decode(sent.properties, sent.body, ACCEPT).args
 
-        assert Coat.BROWN == task._convert_result(coat)
+        with pytest.raises(ValueChanged, match="Import its module"):
+            task._convert_result(coat)
         with pytest.raises(ValueChanged, match="Import its module"):
             task._convert_arguments([first], {})
         with pytest.raises(ValueChanged, match="Import its module"):
@@ -235,10 +236,11 @@ def test_an_enum_of_the_callers_script_is_found_in_the_workers_module(app, monke
             caller.setitem(sys.modules, "__main__", script)
             sent = sent_call(app, member)
         [received] = message.decode(sent.properties, sent.body, ACCEPT).args
+        answer = sent_call(app, received)
     monkeypatch.setitem(sys.modules, "__main__", script)
 
     assert imported.SOFT is received
-    assert member is arrived(app, received)
+    assert [member] == message.decode(answer.properties, answer.body, ACCEPT).args
 
 
 Mixed = Enum(
@@ -357,7 +359,7 @@ def test_an_eager_call_gets_equal_values(app):
 def test_an_outbox_row_keeps_the_values_of_its_signature(app):
     _, text, _ = serialize_call(app, app.signature("echo", [VALUES]))
 
-    assert VALUES == untag(deserialize_call(text, app).args[0])[0]
+    assert VALUES == as_sent(deserialize_call(text, app).args[0])
 
 
 def test_the_time_in_a_stored_row_is_utc(app, is_utc):

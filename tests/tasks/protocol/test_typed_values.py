@@ -83,7 +83,7 @@ async def test_chains_groups_maps_and_limits_convert_too(app, leveret_worker):
     async with leveret_worker(app):
         doubled = await app.call_async(first.s(ORDER) | group(double.s(), double.s()))
         assert [Item(price=3)] * 2 == await doubled
-        assert [{"price": "3.0"}] == await (await app.call_async(double.map(ORDER.items)))
+        assert [Item(price=3)] == await (await app.call_async(double.map(ORDER.items)))
 
 
 async def test_an_argument_that_does_not_fit_fails_once_with_the_reason(app, leveret_worker):

@@ -282,15 +282,17 @@ def test_loosely_annotated_values_arrive_as_they_did_without_tags(way):
         except REFUSALS:
             continue
         arrived = way(type(value), value, "json")
-        assert arrived in (value, before) or as_json(arrived) == as_json(before)
+        # An instance in a field of any type is built, too, and so `Place` fills in its default.
+        texts = {str(as_json(one)).replace(", 'y': 0", "") for one in (arrived, before)}
+        assert arrived in (value, before) or len(texts) == 1
         accepted += 1
     assert accepted > 200
 
 
-def test_a_task_without_annotations_gets_plain_data():
-    arrived = as_argument(Any, [Refund(1), Login(password="hay")], "json")
-    assert snapshot([{"cents": 1}, {"password": "**********"}]) == snapshot(arrived)
-    assert dict is type(arrived[0]) is type(as_result(Any, Refund(1), "json"))
+@pytest.mark.parametrize("way", WAYS)
+def test_an_annotation_of_plain_data_gets_plain_data(way):
+    arrived = way(list[dict[str, Any]], [Refund(1), {"event": Refund(2)}], "json")
+    assert [{"cents": 1}, {"event": Refund(2)}] == arrived
 
 
 def test_the_body_stays_plain_and_plain_calls_get_no_header():

@@ -43,7 +43,7 @@ from leveret.tasks.exceptions import (
 )
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import CustomEvent, parse_time_option, shown_arguments
-from leveret.tasks.protocol.tagged import unconverted
+from leveret.tasks.protocol.tagged import as_sent
 from leveret.tasks.protocol.times import check_time, check_time_options
 from leveret.tasks.results.records import encode_value, no_records_error
 from leveret.tasks.sending.labels import current_labels, own_labels
@@ -56,7 +56,7 @@ from leveret.tasks.support.unused_keywords import warn_of_unknown
 
 from .call_log import refuse_output_in_fork
 from .step_errors import is_step
-from .validation import MisfitHandler, TypeConverter
+from .validation import MisfitHandler, TypeConverter, as_plain_data
 
 if TYPE_CHECKING:
     from .runner import Replaced
@@ -147,8 +147,8 @@ class RunnableTask(TaskOptions, Generic[P, R, T]):  # noqa: UP046 - shared defau
         if self._keeps_tags:
             return args, kwargs
         converter = self._type_converter
-        if converter is None or not converter.converts_arguments:
-            plain: tuple[Sequence[Any], Mapping[str, Any]] = unconverted((args, kwargs))
+        if converter is None:
+            plain: tuple[Sequence[Any], Mapping[str, Any]] = as_plain_data((args, kwargs))
             return plain
         try:
             return converter.arguments(args, kwargs)
@@ -158,7 +158,7 @@ class RunnableTask(TaskOptions, Generic[P, R, T]):  # noqa: UP046 - shared defau
             is_decorated = hasattr(getattr(self, "__wrapped__", None), "__wrapped__")
             if is_decorated and not self.convert_values:
                 # The decorator may turn an ID into the object, for example.
-                return unconverted(args), unconverted(kwargs)
+                return as_sent(args), as_sent(kwargs)
             raise
 
     def _bind(self, /, *args: Any, **kwargs: Any) -> Callable[[], Any]:
@@ -178,7 +178,7 @@ class RunnableTask(TaskOptions, Generic[P, R, T]):  # noqa: UP046 - shared defau
     def _convert_result(self, value: object, on_misfit: MisfitHandler | None = None) -> Any:
         """Return a stored result as its annotated type."""
         converter = None if self.pydantic else self._type_converter
-        return unconverted(value) if converter is None else converter.result(value, on_misfit)
+        return as_plain_data(value) if converter is None else converter.result(value, on_misfit)
 
     @property
     def calls_itself(self) -> bool:

@@ -1,6 +1,6 @@
 """Converts the arguments and the result of a task to the types that its annotations name.
 
-Annotations are often loose, so by default only those count that need a conversion: see
+Annotations are often loose, so by default only those are checked that need a conversion: see
 `_needs_conversion`. Celery's option `pydantic=True` has rules of its own.
 """
 
@@ -15,16 +15,16 @@ from contextlib import suppress
 from datetime import timedelta
 from enum import Enum
 from types import MethodType, NoneType, UnionType
-from typing import Any, Final, Union
+from typing import Any, Final, NamedTuple, Union
 from weakref import WeakKeyDictionary
 
 from leveret.client import typed_values
-from leveret.client.restoring import restore
+from leveret.client.restoring import Restorer
 from leveret.client.round_trips import find_change
-from leveret.client.type_tags import PLAIN_TYPES, InvalidInstance, Tag, ValueChanged
-from leveret.client.typed_values import ValidationError
+from leveret.client.type_tags import PLAIN_TYPES, InvalidInstance, ValueChanged
+from leveret.client.typed_values import ValidationError, form_guard, may_use_new_form
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, unconverted, untag
+from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, as_sent, untag
 from leveret.tasks.support.introspection import signature_of
 
 CACHED_CONVERTERS_MAX: Final = 1024
@@ -40,8 +40,26 @@ _PLAIN_CLASSES: Final[tuple[Any, ...]] = (
 MisfitHandler = Callable[[Any, ValidationError], object]
 
 
+class _Hint(NamedTuple):
+    """An annotation, and how it is applied."""
+
+    annotation: object = Any
+    convert: typed_values.Converter | None = None
+    """Converts and checks data without tags. None if the annotation isn't checked."""
+    names_subclass: bool = False
+    is_partial: bool = False
+    """Whether the annotation mentions a name that only type checkers have."""
+
+    @property
+    def changes_plain_data(self) -> bool:
+        return self.convert is not None or self.names_subclass
+
+
+_NO_HINT: Final = _Hint()
+
+
 class TypeConverter:
-    """Converts plain data for one function's parameters and return value.
+    """Gives one function its arguments, and its callers its result, as they were sent.
 
     strict: check every annotation, even `int`.
     only_sent_types: restore what was sent as a typed value, and leave plain data as it is.
@@ -52,16 +70,18 @@ class TypeConverter:
     ) -> None:
         self._only_sent_types = only_sent_types
         self._is_strict = strict
-        self._converters: dict[str, Callable[[object, Tag | None], Any]] = {}
+        self._hints: dict[str, _Hint] = {}
         takes_one_item = getattr(function, "_takes_one_item", None) is True
-        for name, annotation in typed_values.annotations_of(function).items():
+        annotations = typed_values.annotations_of(function, is_patient=True)
+        whole = typed_values.annotations_of(function) if annotations else {}
+        for name, annotation in annotations.items():
             with suppress(Exception):  # an annotation may be any object
                 wanted = _item_type(annotation) if takes_one_item else annotation
-                if strict or _needs_conversion(wanted):
-                    self._converters[name] = _converter(wanted, strict=strict)
-        self._result_converter = self._converters.pop("return", None)
-        self.converts_arguments = bool(self._converters)
-        parameters = signature_of(function).parameters if self._converters else {}
+                hint = _hint(wanted, strict=strict)
+                self._hints[name] = hint._replace(is_partial=name not in whole)
+        self._result_hint = self._hints.pop("return", _NO_HINT)
+        self.converts_arguments = any(one.changes_plain_data for one in self._hints.values())
+        parameters = signature_of(function).parameters if self._hints else {}
         names = {one.kind: name for name, one in parameters.items()}
         self._var_positional = names.get(inspect.Parameter.VAR_POSITIONAL, "")
         self._var_keyword = names.get(inspect.Parameter.VAR_KEYWORD, "")
@@ -76,9 +96,10 @@ class TypeConverter:
         Raises:
             ValidationError: an argument doesn't fit its annotation.
         """
-        if not self.converts_arguments:
-            return unconverted(args), unconverted(kwargs)
-        values = list(map(self._convert, self._parameters(args, kwargs), (*args, *kwargs.values())))
+        given = *args, *kwargs.values()
+        if not self.converts_arguments and untag(given)[1] is None:
+            return args, kwargs
+        values = list(map(self._convert, self._parameters(args, kwargs), given))
         return tuple(values[: len(args)]), dict(zip(kwargs, values[len(args) :], strict=True))
 
     def _parameters(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
@@ -93,20 +114,20 @@ class TypeConverter:
         Raises:
             ValueChanged: the function would get something else for a typed value.
         """
-        if not self.converts_arguments:
-            return
         before, after = ((*args, *kwargs.values()) for args, kwargs in (sent, arrived))
         for name, value, data in zip(self._parameters(*sent), before, after, strict=True):
-            if name not in self._converters:
-                continue
-            try:
-                change = _find_typed_change(value, self._convert(name, data), name)
-            except ValueChanged:
-                raise
-            except Exception:  # noqa: BLE001, S112 - the worker reports that it doesn't fit
-                continue
-            if change:
-                raise ValueChanged(f"the argument would not arrive as it is, because {change}")
+            if self._hints.get(name, _NO_HINT).convert is not None or untag(data)[1] is not None:
+                self._check_argument(name, value, data)
+
+    def _check_argument(self, name: str, value: object, data: object) -> None:
+        try:
+            change = _find_typed_change(value, self._convert(name, data), name)
+        except ValueChanged:
+            raise
+        except Exception:  # noqa: BLE001 - the worker reports that it doesn't fit
+            return
+        if change:
+            raise ValueChanged(f"the argument would not arrive as it is, because {change}")
 
     def result(self, value: object, on_misfit: MisfitHandler | None = None) -> Any:
         """Return the converted result. One that doesn't fit stays as it is, so it isn't lost.
@@ -116,30 +137,41 @@ class TypeConverter:
         Raises:
             ValueChanged: the function has returned a typed value that can't be restored.
         """
-        if self._result_converter is None:
-            return unconverted(value)
-        value, tag = untag(value)
-        if tag is None and self._only_sent_types:
-            return value
         try:
-            return self._result_converter(value, tag)
+            return self._restore(value, self._result_hint, keeps_fields=False)
         except ValidationError as error:
             if isinstance(error, ValueChanged) and not isinstance(error, InvalidInstance):
                 raise
-            return value if on_misfit is None else on_misfit(value, error)
+            data = untag(value)[0]
+            return data if on_misfit is None else on_misfit(data, error)
 
     def _convert(self, name: str, value: object) -> object:
-        if (convert := self._converters.get(name)) is None:
-            return unconverted(value)
-        value, tag = untag(value)
-        if tag is None and self._only_sent_types:
-            return value
         try:
-            return convert(value, tag)
+            return self._restore(value, self._hints.get(name, _NO_HINT), keeps_fields=True)
         except ValidationError as error:
-            if self._is_strict or (value is not None and _is_plain(value)):
+            is_sent = isinstance(error, ValueChanged) or error.is_outdated
+            if self._is_strict or is_sent or (value is not None and _is_plain(value)):
                 raise error.inside(name) from None
-            return value  # None, a test's mock, or an object from pickle
+            return untag(value)[0]  # None, a test's mock, or an object from pickle
+
+    def _restore(self, value: object, hint: _Hint, *, keeps_fields: bool) -> Any:
+        data, tag = untag(value)
+        if tag is None and (self._only_sent_types or not hint.changes_plain_data):
+            return data
+        if hint.is_partial and not may_use_new_form():
+            hint = _NO_HINT
+        if tag is None and hint.convert is not None:
+            return hint.convert(data)
+        restorer = Restorer(keeps_fields=keeps_fields)
+        if hint.convert is None:
+            return restorer.restore_unchecked(data, tag, hint.annotation)
+        return restorer.restore(data, tag, [hint.annotation])
+
+
+def as_plain_data(value: Any) -> Any:
+    """Return a received value with plain data for its instances."""
+    with form_guard.set(lambda: False):
+        return as_sent(value)
 
 
 # The keys are weak, because a workflow's handler refers to its run's whole history.
@@ -184,13 +216,16 @@ def convert_result(
     return _converter_for(function).result(value, on_misfit)
 
 
-def convert_to(value: object, annotation: object) -> Any:
+def convert_to(value: object, annotation: object, *, keeps_fields: bool = False) -> Any:
     """Convert a received value to the type that `annotation` names.
 
     Raises:
         ValidationError: it doesn't fit.
     """
-    return restore(*untag(value), annotation)
+    data, tag = untag(value)
+    if tag is None:
+        return typed_values.convert(data, annotation)
+    return Restorer(keeps_fields=keeps_fields).restore(data, tag, [annotation])
 
 
 def _item_type(annotation: object) -> object:
@@ -204,19 +239,15 @@ def _item_type(annotation: object) -> object:
     )
 
 
-def _converter(annotation: object, *, strict: bool) -> Callable[[object, Tag | None], Any]:
-    convert_untagged = typed_values.converter(annotation)
+def _hint(annotation: object, *, strict: bool) -> _Hint:
+    classes = list(typed_values.classes_in(annotation))
+    if not (strict or _needs_conversion(annotation)):
+        return _Hint(annotation, names_subclass=any(map(typed_values.builtin_base, classes)))
+    convert = typed_values.converter(annotation)
+    if strict or timedelta not in classes:
+        return _Hint(annotation, convert)
     # Celery can't send a timedelta, so its programs pass the seconds.
-    takes_seconds = not strict and timedelta in typed_values.classes_in(annotation)
-
-    def convert(value: object, tag: Tag | None) -> Any:
-        if tag is not None:
-            return restore(value, tag, annotation)
-        if takes_seconds and isinstance(value, int | float):
-            return value
-        return convert_untagged(value)
-
-    return convert
+    return _Hint(annotation, lambda data: data if isinstance(data, int | float) else convert(data))
 
 
 def _find_typed_change(sent: Any, received: Any, path: str) -> str:
@@ -238,24 +269,12 @@ def _find_typed_change(sent: Any, received: Any, path: str) -> str:
 
 def _needs_conversion(annotation: object) -> bool:
     """Return whether the values of this annotation lose their type when they are serialized."""
-    return _has_typed_keys(annotation) or any(
+    return typed_values.has_keys(annotation, typed_values.is_typed) or any(
         typed_values.is_typed_class(kind)
         and not issubclass(kind, SERIALIZED_WITH_TYPE)
         and not hasattr(kind, "__json__")  # it has a format of its own
         for kind in typed_values.classes_in(annotation)
     )
-
-
-def _has_typed_keys(annotation: object, parents: tuple[object, ...] = ()) -> bool:
-    if annotation in parents:  # a recursive alias
-        return False
-    bare = typed_values.unwrap(annotation)
-    origin = typing.get_origin(bare)
-    parts = typing.get_args(bare)
-    is_mapping = isinstance(origin, type) and issubclass(origin, Mapping)
-    if is_mapping and parts and typed_values.is_typed(parts[0]):
-        return True
-    return any(_has_typed_keys(part, (*parents, annotation)) for part in parts)
 
 
 def _is_plain(value: object) -> bool:

@@ -25,18 +25,16 @@ from uuid import UUID
 import msgpack
 
 from leveret.client import Properties
-from leveret.client.type_tags import TYPES_HEADER, ValueChanged, read_header, write_header
+from leveret.client.round_trips import checked_tag, header_for
+from leveret.client.tagging import Tagger
+from leveret.client.type_tags import EXACT_MARK, TYPES_HEADER, ValueChanged, read_header
 from leveret.client.typed_values import is_lazy_text, is_typed_class, to_plain
 from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
 
 from . import tagged
 from .lookalikes import find_lookalike, marker_of
-from .shared_tags import compact_tag
-from .tagging import Tagger, needs_no_tags
-
-EXACT_MARK: Final = " "
-"""Ends a header whose tags are exact. A reader that doesn't know this mark skips it."""
+from .tagging import KEPT_TYPES, needs_no_tags
 
 
 class EncodedBody(NamedTuple):
@@ -363,19 +361,28 @@ def type_headers(value: object, encoded: EncodedBody) -> dict[str, str]:
         return {}
     if serializer.decode in (from_json, _msgpack_decode):
         refuse_lookalikes(value, encoded.body)
-    tagger = Tagger(tuple(_CUSTOM_ENCODERS), is_exact=is_exact)
+    tagger = _tagger(is_exact=is_exact)
     tag = tagger.describe(value)
     if tagger.has_seen_set and serializer.keeps_order and not is_exact:  # Celery has no rule for it
-        is_exact = True
-        tagger = Tagger(tuple(_CUSTOM_ENCODERS), is_exact=True)
+        tagger = _tagger(is_exact=True)
         tag = tagger.describe(value)
-    if tag is None:
-        return {}
-    try:
-        header = write_header(tag, encoded.body)
-    except ValueError:
-        header = write_header(compact_tag(value, tagger) or tag, encoded.body)
-    return {TYPES_HEADER: header + (EXACT_MARK if is_exact else "")}
+    return {} if tag is None else {TYPES_HEADER: header_for(value, tag, tagger, encoded.body)}
+
+
+def _tagger(*, is_exact: bool) -> Tagger:
+    own_formats = tuple(_CUSTOM_ENCODERS)
+    return Tagger(
+        checked_tag,
+        KEPT_TYPES,
+        lambda value: isinstance(value, own_formats) or _writes_itself(value),
+        is_exact=is_exact,
+        marks_classes=not dialects.current.sends_json_types,
+    )
+
+
+def _writes_itself(value: object) -> bool:
+    """Return whether JSON calls a value's `__json__`, which it never does for a container."""
+    return hasattr(value, "__json__") and not isinstance(value, dict | list | tuple)
 
 
 def content_types(names: Iterable[str]) -> frozenset[str]:

@@ -1,43 +1,36 @@
 """Plain data that remembers the type tags with which it has arrived.
 
 A worker often passes a value on without knowing its class: in a retry, to the next task of a chain,
-or to a chord's body. So decoded data keeps its tags until `untag` gives it to the user's code.
+or to a chord's body. So decoded data keeps its tags until `as_sent` gives it to the user's code.
 What needs no annotation, such as a tuple or a set, is rebuilt at once if the tags are exact.
 """
 
 from __future__ import annotations
 
-import json
 from contextlib import suppress
-from datetime import date, datetime, time
+from datetime import date, time
 from decimal import Decimal
 from enum import Enum
-from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
+from leveret.client.class_tags import ENUM, class_tag, has_mark, sent_class
+from leveret.client.restoring import Restorer, convert_enum, restore_key, restore_leaf
 from leveret.client.type_tags import (
     LEAVES,
     NUMBER_KEYS,
     SEQUENCES,
+    SIGNATURE_KEYS,
     Tag,
+    Tagged,
     container_tag,
-    describe,
+    has_typed_parts,
     is_builtin,
+    tag_with_parts,
 )
-from leveret.client.typed_values import convert
-
-from .enum_paths import find_member, has_path, require_member
-from .time_zones import has_zone, restore_zone
 
 SERIALIZED_WITH_TYPE: Final = (date, time, UUID, Decimal)
 """The classes that the serializers restore without an annotation, except in dictionary keys."""
-
-
-class Tagged:
-    """Decoded data that stands for a typed value."""
-
-    tag: Tag
 
 
 class _Dict(Tagged, dict[Any, Any]): ...
@@ -57,13 +50,7 @@ class _Float(Tagged, float): ...
 
 _TAGGED_CLASSES: Final = {dict: _Dict, list: _List, str: _Str, int: _Int, float: _Float}
 _CONTAINERS: Final = {dict, *SEQUENCES.values()}
-SIGNATURE_KEYS: Final = {"task", "args", "kwargs", "options"}
 _PLAIN_CLASSES: Final = {tagged: plain for plain, tagged in _TAGGED_CLASSES.items()}
-
-
-def has_typed_parts(tag: Tag | None) -> bool:
-    """Return whether a container's tag says more than that some keys are numbers."""
-    return tag is not None and any(part and part.kind not in NUMBER_KEYS for part in tag.parts)
 
 
 def attach(data: Any, tag: Tag | None) -> Any:
@@ -89,7 +76,7 @@ def attach(data: Any, tag: Tag | None) -> Any:
 
 
 def rebuild(data: Any, tag: Tag | None) -> Any:
-    """Like `attach`, for exact tags: only models, structs and dataclasses stay plain data."""
+    """Like `attach`, for exact tags. What an annotation may want as plain data stays plain."""
     if tag is None:
         return data
     if type(data) is list and tag.kind in SEQUENCES:
@@ -106,63 +93,61 @@ def rebuild(data: Any, tag: Tag | None) -> Any:
         step = data[1] - data[0] if len(data) > 1 else 1
         return range(data[0], data[0] + step * len(data), step) if data else range(0)
     elif tag.kind in LEAVES:
-        return None if data is None else _rebuild_leaf(data, tag)
-    elif has_path(tag) and (member := find_member(data, tag)) is not None:
-        return member
+        return None if data is None else restore_leaf(data, tag)
+    elif has_mark(tag, ENUM) and (kind := sent_class(tag)) and issubclass(kind, Enum):
+        with suppress(ValueError):  # the member is gone
+            return convert_enum(data, kind)
     return attach(data, tag)
 
 
-def _rebuild_leaf(data: object, tag: Tag) -> object:
-    if has_zone(tag):
-        return restore_zone(convert(data, datetime), tag)
-    return convert(data, LEAVES[tag.kind])
-
-
 def _rebuild_key(key: Any, tag: Tag | None) -> Any:
-    """Rebuild a key, which JSON has turned into text."""
-    if tag is None or (type(key) is not str and tag.kind in {"constant", *NUMBER_KEYS}):
-        return key
-    if tag.kind in NUMBER_KEYS:
-        return NUMBER_KEYS[tag.kind](key)
-    return json.loads(key) if tag.kind == "constant" else rebuild(key, tag)
+    is_literal = tag is not None and (tag.kind == "constant" or tag.kind in NUMBER_KEYS)
+    return restore_key(key, tag) if tag and is_literal else rebuild(key, tag)
+
+
+def as_sent(value: Any, *, needs_classes: bool = True) -> Any:
+    """Return a value as it was sent, for code that has no annotation for it.
+
+    needs_classes: whether a class that this process lacks is an error, or leaves plain data.
+
+    Raises:
+        ValueChanged: the value can't be restored.
+    """
+    data, tag = untag(value)
+    return data if tag is None else Restorer(needs_classes=needs_classes).restore(data, tag, [Any])
 
 
 def untag(value: Any) -> tuple[Any, Tag | None]:
     """Return a value without the tags that it has arrived with, and their combined tag."""
     if is_builtin(value) or (tag := _received_tag(value)) is None:
         return value, None
-    return _without_tags(value, needs_members=False), tag
+    return _without_tags(value), tag
 
 
-def unconverted(value: Any) -> Any:
-    """Return a value without its tags, for code that has no annotation to convert it by.
-
-    Raises:
-        ValueChanged: it would have an enum's value in place of the member.
-    """
-    if is_builtin(value) or _received_tag(value) is None:
-        return value
-    return _without_tags(value, needs_members=True)
-
-
-def _received_tag(value: object) -> Tag | None:
+def _received_tag(value: Any) -> Tag | None:
+    kind: type = type(value)
     if isinstance(value, Tagged):
         return value.tag
     if isinstance(value, Enum) and not isinstance(value, str | int):  # `rebuild` has found it
-        return describe(value)
-    tag = container_tag(value, _received_tag) if type(value) in _CONTAINERS else None
+        return class_tag(kind)
+    if kind not in _CONTAINERS or _is_signature(value):
+        return None
+    tag = container_tag(value, _received_tag)
+    if tag and tag.parts and kind in (set, frozenset):  # its copy without tags has another order
+        items = {item: item for item in value}
+        tag = tag_with_parts(tag.kind, [_received_tag(items[one]) for one in _without_tags(value)])
     return tag if has_typed_parts(tag) else None
 
 
-def _without_tags(value: Any, *, needs_members: bool) -> Any:
+def _is_signature(value: object) -> bool:
+    """Return whether a value is a call of another task, whose arguments must keep their tags."""
+    return type(value) is dict and value.keys() >= SIGNATURE_KEYS
+
+
+def _without_tags(value: Any) -> Any:
     kind = _PLAIN_CLASSES.get(type(value), type(value))
-    if needs_members and isinstance(value, Tagged) and has_path(value.tag):
-        return require_member(kind(value), value.tag)
-    if kind not in _CONTAINERS:
+    if kind not in _CONTAINERS or _is_signature(value):
         return kind(value) if isinstance(value, Tagged) else value
-    strip = partial(_without_tags, needs_members=needs_members)
     if kind is not dict:
-        return kind(map(strip, value))
-    if value.keys() >= SIGNATURE_KEYS:  # its arguments are for another task
-        return dict(value)
-    return {strip(key): strip(item) for key, item in value.items()}
+        return kind(map(_without_tags, value))
+    return {_without_tags(key): _without_tags(item) for key, item in value.items()}

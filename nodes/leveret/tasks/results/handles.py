@@ -27,7 +27,7 @@ from leveret.tasks.exceptions import (
     TimeoutError,  # noqa: A004
 )
 from leveret.tasks.protocol.deadlines import BrokerTimeout, Deadline
-from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.protocol.tagged import as_sent
 from leveret.tasks.results.joint_requests import BATCH_MAX, growing_batches
 from leveret.tasks.support.async_bridge import await_future
 from leveret.tasks.support.current import current_app
@@ -378,10 +378,10 @@ class AsyncResult[T](ResultBase):
         if meta.is_unreadable:
             raise meta.result
         if meta.status != states.SUCCESS:
-            return untag(decoded_result(meta))[0]
+            return as_sent(decoded_result(meta), needs_classes=False)
         if self._task is not None:
             return self._task._convert_result(meta.result)
-        return meta.result if self._keeps_tags else untag(meta.result)[0]
+        return meta.result if self._keeps_tags else as_sent(meta.result, needs_classes=False)
 
     def _value_or_raise(self, meta: TaskMeta, *, propagate: bool) -> T:
         if propagate and self.parent is not None:

@@ -12,7 +12,7 @@ from leveret.task_protocol.entries import Entry, EntryBatch, NewEntries
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.protocol.tagged import as_sent
 
 from .store import KEY_ARGUMENT, OFFSET_ARGUMENT, look_up, receive
 
@@ -83,9 +83,8 @@ def decode_value(conf: Configuration, entry: Entry) -> Any:
         ContentDisallowed, InvalidTaskError: this app can't read it, or doesn't trust it.
     """
     accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
-    return untag(serialization.decode(entry.content_type, entry.body, accept, entry.types))[0][
-        "value"
-    ]
+    content = serialization.decode(entry.content_type, entry.body, accept, entry.types)
+    return as_sent(content["value"], needs_classes=False)
 
 
 def batch_in(message: BaseMessage) -> EntryBatch | None:

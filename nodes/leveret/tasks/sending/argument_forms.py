@@ -13,8 +13,8 @@ from enum import Enum
 from typing import Any
 
 from leveret.client.type_tags import fields_of
+from leveret.client.zone_tags import zone_name
 from leveret.tasks.protocol.call_keys import key_from
-from leveret.tasks.protocol.time_zones import zone_name
 
 
 def types_in(value: object) -> Iterator[str]:

@@ -19,8 +19,8 @@ from types import CellType, CodeType, FunctionType
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
+from leveret.client.tagging import FROZEN_DICT
 from leveret.tasks.execution.validation import convert_arguments
-from leveret.tasks.protocol.tagging import FROZEN_DICT
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support.introspection import signature_of
 from leveret.tasks.support.stored import recorded_module
@@ -236,6 +236,11 @@ def arguments_text(call: BoundCall, workflow: object = None) -> ArgumentsText:
     texts = read(reader)
     outlines = read(_DataReader(is_outline=True)) if reader.has_seen_values else texts
     return ArgumentsText(*(texts if all(texts) else outlines), *outlines)
+
+
+def data_text(value: object) -> str:
+    """Return the data in a value as a text that is the same in each process."""
+    return _DataReader().text(value)
 
 
 def send_digest(arguments: object) -> str:

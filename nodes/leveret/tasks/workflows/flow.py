@@ -36,7 +36,7 @@ from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.task_protocol.keys import run_id_text
 from leveret.tasks.execution.runnable import RunnableTask
 from leveret.tasks.execution.validation import convert_arguments, convert_result
-from leveret.tasks.protocol.tagged import unconverted
+from leveret.tasks.protocol.tagged import as_sent
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
 from leveret.tasks.support.introspection import signature_of
@@ -141,7 +141,9 @@ class WorkflowDefinition:
 
     def _call_function(self, id_: str, replay: Replay, /, *args: Any, **kwargs: Any) -> Any:
         flow = Flow(self, replay, id_)
-        typed_args, typed_kwargs = convert_arguments(self.function, (flow, *args), kwargs)
+        typed_args, typed_kwargs = replay.values.convert(
+            lambda call: convert_arguments(self.function, *call), ((flow, *args), kwargs)
+        )
         return self.function(*typed_args, **typed_kwargs)
 
 
@@ -291,8 +293,9 @@ class StepCaller:
         step.borrowed_keys = self._borrow_keys(step, arguments.whole)
         value = await suspend_branch(step)
         subject = f"the result of step {step.step_id} ({name})"
-        convert = partial(self._convert_result, step, target, value, subject)
-        return await convert_or_pause(self._replay, subject, convert)
+        convert = partial(self._convert_result, step, target, subject)
+        give = partial(self._replay.values.convert, convert, value)
+        return await convert_or_pause(self._replay, subject, give)
 
     def _snapshot(self, function: object, args: Any, kwargs: dict[str, Any]) -> calls.BoundCall:
         call = calls.snapshot(function, args, kwargs)
@@ -305,7 +308,7 @@ class StepCaller:
         is_current = has_current_rules(replay.history.start) and replay.follows_current_rules()
         self._options.check_for(kind, name, tolerated=() if is_current else ignored_options(kind))
 
-    def _convert_result(self, step: Step, target: object, value: object, subject: str) -> Any:
+    def _convert_result(self, step: Step, target: object, subject: str, value: object) -> Any:
         on_misfit = partial(keep_plain, self._replay, step.step_id, subject)
         if step.kind == "task":
             task = (
@@ -313,11 +316,11 @@ class StepCaller:
                 if isinstance(target, RunnableTask)
                 else self._workflow.app.tasks.find(step.name)
             )
-            return unconverted(value) if task is None else task._convert_result(value, on_misfit)
+            return as_sent(value) if task is None else task._convert_result(value, on_misfit)
         function = target.function if isinstance(target, WorkflowDefinition) else target
         if inspect.isroutine(function):
             return convert_result(function, value, on_misfit)
-        return unconverted(value)
+        return as_sent(value)
 
     def _check_keys(self, name: str, arguments: str) -> None:
         """Object if separate reads of `flow.key` have given two steps the same key.
@@ -768,8 +771,10 @@ class Flow(StepCaller):
         call = None
         try:
             args = [payload] if signature_of(function).parameters else []
-            convert = partial(calls.with_typed_arguments, partial(function, *args))
-            call = await convert_or_pause(self._replay, f"the signal {record.name}", convert)
+            convert = partial(convert_arguments, function, kwargs={})
+            give = partial(self._replay.values.convert, lambda one: convert(one)[0], args)
+            typed = await convert_or_pause(self._replay, f"the signal {record.name}", give)
+            call = partial(function, *typed)
             value = call()
             if inspect.iscoroutine(value):
                 value = await value

@@ -54,6 +54,7 @@ from leveret.tasks.support import tenants
 from . import calls, dry_run
 from .clock import RunClock, is_reading
 from .code_log import SILENT_LOG, CodeLog
+from .code_values import CodeValues
 from .diagnostics import running_code
 from .direct_sends import DirectSends
 from .errors import Mismatch, is_outdated
@@ -115,7 +116,7 @@ class Replay:
         self._accept = serialization.content_types(
             [*conf.accept_content, *(conf.result_accept_content or ())]
         )
-        self._value_form = ValueForm(history, _weakly(self._store_version))
+        self.values = CodeValues(ValueForm(history, _weakly(self._store_version)), self._accept)
         self._applied_count = 0
         self._unread_versions: set[str] = set()
         self._last_used_position = -1
@@ -146,11 +147,6 @@ class Replay:
         """
         return serialization.decode(record.content_type, record.body, self._accept, record.types)
 
-    def decode_for_code(self, record: Record) -> Any:
-        """Like `decode_body`, in the form in which this run's code gets all its values."""
-        types = self._value_form.types_of(record)
-        return serialization.decode(record.content_type, record.body, self._accept, types)
-
     def start_workflow(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         """Call a function with this replay and the run's arguments, once the history is read."""
         self._function = function
@@ -164,7 +160,7 @@ class Replay:
         self.clock.advance(start_record)
         versions = (one.after for one in self.history.versions.values() if not is_reading(one))
         self._last_used_position = max([self._last_step_position, *versions])
-        args, kwargs = self.decode_for_code(start_record)
+        args, kwargs = self.values.decode(start_record)
         self._run_code(self._start_root, args, kwargs)
 
     def _start_root(self, args: list[object], kwargs: dict[str, object]) -> None:
@@ -186,7 +182,11 @@ class Replay:
     def answer_query(self, query: Query) -> object:
         """Return the result of a query's function, or raise its exception."""
         handler, context = self.query_handlers[query.name]
-        args, _ = convert_arguments(handler, self.decode_for_code(query), {})
+        args = self.values.convert(
+            lambda sent: convert_arguments(handler, sent, {})[0],
+            self.values.decode(query),
+            is_query=True,
+        )
         return self.context_outside_code(context).run(handler, *args)
 
     def context_outside_code(self, context: Context) -> Context:
@@ -373,7 +373,7 @@ class Replay:
         if report is not None and report.is_discarded:
             return
         try:
-            payload = self.decode_for_code(signal)
+            payload = self.values.decode(signal)
         except (ContentDisallowed, InvalidTaskError) as error:
             if not self.may_set_aside:
                 raise  # an earlier worker could read it
@@ -424,7 +424,7 @@ class Replay:
         if kind is StepDone or kind is StepFailed:
             value: Any = None
             if record.body:
-                value = decoded_result(TaskMeta.from_wire(self.decode_for_code(record)))
+                value = decoded_result(TaskMeta.from_wire(self.values.decode(record)))
             if kind is StepFailed and (isinstance(value, UnusableValue) or is_outdated(value)):
                 raise UnusableValue(
                     f"step {step.step_id} ({step.name}): {value}. Correct the code, and use "

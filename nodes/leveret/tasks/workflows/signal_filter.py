@@ -38,7 +38,8 @@ class SignalFilter:
         replay = self._replay
         if replay.is_set_aside(signal):
             return None
-        outcome = capture(convert_to, payload, self._as_type)
+        convert = partial(convert_to, annotation=self._as_type, keeps_fields=True)
+        outcome = capture(replay.values.convert, convert, payload)
         error = outcome.error if isinstance(outcome, Error) else None
         if isinstance(error, ValidationError) and not is_unrestorable(error):
             if replay.tried_signal is signal:
@@ -76,6 +77,6 @@ def is_wrong_call(call: partial[Any]) -> bool:
     """Return whether a handler's payload contradicts its parameters, even a plain `int`."""
     try:
         TypeConverter(call.func, strict=True).arguments(call.args, {})
-    except ValidationError:
-        return True
+    except ValidationError as error:
+        return not is_unrestorable(error)
     return not calls.accepts_arguments(call)

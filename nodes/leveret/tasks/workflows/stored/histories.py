@@ -16,7 +16,7 @@ from leveret.task_protocol.histories.records import Record, Restart, StepError, 
 from leveret.task_protocol.histories.signal_keys import is_keyed_id
 from leveret.tasks.workflows.scheduler import RULES
 
-from .plain_values import EXACT_VALUES_VERSION, version_after
+from .plain_values import EXACT_VALUES_VERSION, NEW_VALUES_VERSION, version_after
 
 OWN_KEYS_VERSION: Final = "leveret: own keys"
 """The name of a version record that Leveret itself writes, when a run first uses keys that earlier
@@ -33,7 +33,14 @@ ARGUMENT_CHECKS_FORMAT: Final = 4
 CURRENT_RULES_FORMAT: Final = 5
 """The first format of records whose writers have the rules of release 3.0."""
 OWN_VERSIONS: Final = frozenset(
-    {OWN_KEYS_VERSION, SET_ASIDE_VERSION, EXACT_VALUES_VERSION, SIGNAL_KEYS_VERSION, *RULES}
+    {
+        OWN_KEYS_VERSION,
+        SET_ASIDE_VERSION,
+        EXACT_VALUES_VERSION,
+        NEW_VALUES_VERSION,
+        SIGNAL_KEYS_VERSION,
+        *RULES,
+    }
 )
 
 

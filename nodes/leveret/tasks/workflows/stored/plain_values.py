@@ -1,26 +1,39 @@
-"""Keeps the plain forms of values in a run that release 1.5 has begun or worked on.
+"""Keeps the forms of values in a run that an earlier release has begun or worked on.
 
-There, workflow code got a list for a tuple, `"7"` for the key `7`, and so on. A run must get all
-its values in one form. So the first value for which the forms differ decides for the whole run.
+In release 1.5, workflow code got *plain* forms: a list for a tuple, `"7"` for the key `7`, and so
+on. In 2.0, it got *exact* forms, but a dictionary for an instance without an annotation. A run must
+get all its values in one form. So the first value for which two forms differ decides between them
+for the whole run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
-from leveret.client.type_tags import LEAVES, SEQUENCES, Tag, read_header, write_header
+from leveret.client.class_tags import ENUM, has_mark
+from leveret.client.type_tags import (
+    EXACT_MARK,
+    LEAVES,
+    SEQUENCES,
+    Tag,
+    has_typed_parts,
+    read_header,
+    write_header,
+)
+from leveret.client.typed_values import form_guard
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Query, Record, Restart, Version
-from leveret.tasks.protocol.enum_paths import has_path
-from leveret.tasks.protocol.serialization import EXACT_MARK
-from leveret.tasks.protocol.tagged import has_typed_parts
 
 EXACT_VALUES_VERSION: Final = "leveret: this run's values need a worker of version 2.0 or later"
 """The name of the version record of a run whose code has got a value in its exact form. A worker
 that would give it the plain form doesn't know this name, and so pauses the run."""
+NEW_VALUES_VERSION: Final = "leveret: this run's values need a worker of version 3.0 or later"
+"""The same for a value that a worker of release 2.0 would give in another form."""
 PLAIN_FORMAT: Final = 3
 """The last format of records whose writers know only the plain forms."""
+EXACT_FORMAT: Final = 4
+"""The last format of records whose writers build no instance without an annotation."""
 _EXACT_ONLY_KINDS: Final = frozenset({"range", "constant"})
 _REBUILT_KINDS: Final = frozenset({"tuple", "set", "frozenset", *_EXACT_ONLY_KINDS, *LEAVES})
 
@@ -32,6 +45,22 @@ class ValueForm:
         self._history = history
         self._store_version = store_version
         self._is_plain: bool | None = None
+        self._is_new: bool | None = None
+
+    def guarded[T](self, convert: Callable[[Any], T], value: object, *, is_query: bool) -> T:
+        """Convert a value that the code gets now, as the run's form allows."""
+        with form_guard.set(self._may_be_new if is_query else self._decide_on_new):
+            return convert(value)
+
+    def _may_be_new(self) -> bool:
+        return not _is_older_run(self._history, EXACT_FORMAT, NEW_VALUES_VERSION)
+
+    def _decide_on_new(self) -> bool:
+        if self._is_new is None:
+            self._is_new = self._may_be_new()
+            if self._is_new and NEW_VALUES_VERSION not in self._history.versions:
+                self._store_version(NEW_VALUES_VERSION)
+        return self._is_new
 
     def types_of(self, record: Record) -> str:
         """Return the type tags with which to decode a value that the code gets now."""
@@ -51,9 +80,13 @@ def pass_form_on(history: History, restart: Restart) -> list[Record]:
     """Make a stamped restart keep the run's form. Return the records to write together with it."""
     if _is_plain_run(history):
         restart.format = PLAIN_FORMAT
-    elif _has_two_forms(restart):
-        return [version_after(restart, EXACT_VALUES_VERSION)]
-    return []
+        return []
+    names = [EXACT_VALUES_VERSION] if _has_two_forms(restart) else []
+    if _is_older_run(history, EXACT_FORMAT, NEW_VALUES_VERSION):
+        restart.format = EXACT_FORMAT
+    elif NEW_VALUES_VERSION in history.versions:
+        names.append(NEW_VALUES_VERSION)
+    return [version_after(restart, name) for name in names]
 
 
 def version_after(restart: Restart, name: str) -> Version:
@@ -66,13 +99,17 @@ def version_after(restart: Restart, name: str) -> Version:
 
 
 def _is_plain_run(history: History) -> bool:
-    """Return whether a writer of plain forms had the run before its code got an exact value."""
-    if any(one and one.format <= PLAIN_FORMAT for one in (history.start, history.latest_start)):
+    return _is_older_run(history, PLAIN_FORMAT, EXACT_VALUES_VERSION)
+
+
+def _is_older_run(history: History, last_format: int, version: str) -> bool:
+    """Return whether a writer of older forms had the run before its code got a newer one."""
+    if any(one and one.format <= last_format for one in (history.start, history.latest_start)):
         return True
     for event in history.events:
-        if isinstance(event, Version) and event.name == EXACT_VALUES_VERSION:
+        if isinstance(event, Version) and event.name == version:
             return False
-        if event.epoch and event.format <= PLAIN_FORMAT:
+        if event.epoch and event.format <= last_format:
             return True
     return False
 
@@ -93,7 +130,7 @@ def _is_rebuilt(tag: Tag | None) -> bool:
         return False
     if tag.kind in {"list", "dict"}:
         return any(map(_is_rebuilt, tag.parts))
-    return tag.kind in _REBUILT_KINDS or has_path(tag)
+    return tag.kind in _REBUILT_KINDS or has_mark(tag, ENUM)
 
 
 def _plain_tag(tag: Tag | None) -> Tag | None:
@@ -103,4 +140,4 @@ def _plain_tag(tag: Tag | None) -> Tag | None:
     if tag.kind == "dict" or tag.kind in SEQUENCES:
         container = tag._replace(parts=tuple(map(_plain_tag, tag.parts)))
         return container if has_typed_parts(container) else None
-    return tag._replace(bases=()) if has_path(tag) else tag
+    return tag._replace(bases=()) if has_mark(tag, ENUM) else tag

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, time
 from enum import Enum
 from itertools import chain
 from typing import Any, Final
 
-from leveret.client.type_tags import SEQUENCES, Tag, tag_with_parts
-
-from .tagged import SIGNATURE_KEYS, Tagged
-from .tagging import Tagger, is_kept_scalar
+from .tagging import Tagger
+from .type_tags import SEQUENCES, SIGNATURE_KEYS, Tag, Tagged, tag_with_parts
+from .typed_values import is_typed_class
 
 _CONTAINERS: Final = {"dict": dict, **SEQUENCES}
 
@@ -31,23 +30,24 @@ def compact_tag(value: object, tagger: Tagger) -> Tag | None:
 
 
 def _shared_tag(values: Sequence[Any], tagger: Tagger) -> Tag | None:
-    others = [one for one in values if not is_kept_scalar(one)]
-    kinds = {_container_kind(kind, tagger) for kind in set(map(type, others))}
+    others = [one for one in values if not tagger.is_kept(one)]
+    examples = dict(zip(map(type, others), others, strict=True))
+    kinds = {_container_kind(one, tagger) for one in examples.values()}
     has_signature = kinds == {"dict"} and any(one.keys() >= SIGNATURE_KEYS for one in others)
     if None not in kinds and len(kinds) == 1 and not has_signature:
         return tagger.if_needed(_container_tag(str(kinds.pop()), others, tagger))
     # None stays None under any tag, but the text "1" mustn't become a member of an enum.
     tags = {tagger.describe(one) for one in values if one is not None}
     has_none = any(one is None for one in values)
-    if len(tags) > 1 or (has_none and any(map(_has_member_for_none, set(map(type, others))))):
+    if len(tags) > 1 or (has_none and any(map(_has_member_for_none, examples))):
         raise _Dissimilar
     return tags.pop() if tags else None
 
 
-def _container_kind(kind: type, tagger: Tagger) -> str | None:
-    if tagger.has_own_format(kind):
+def _container_kind(value: object, tagger: Tagger) -> str | None:
+    if isinstance(value, Tagged) or is_typed_class(type(value)) or tagger.has_own_format(value):
         return None
-    return next((name for name, base in _CONTAINERS.items() if issubclass(kind, base)), None)
+    return next((name for name, base in _CONTAINERS.items() if isinstance(value, base)), None)
 
 
 def _has_member_for_none(kind: type) -> bool:
@@ -82,5 +82,5 @@ def _key_tag(keys: Sequence[object], tagger: Tagger) -> Tag | None:
 def _examples(keys: Sequence[object]) -> list[object]:
     """Return one key of each class, unless keys of one class may have different tags."""
     by_class = dict(zip(map(type, keys), keys, strict=True))
-    may_differ = any(issubclass(kind, Tagged | datetime) for kind in by_class)
+    may_differ = any(issubclass(kind, Tagged | datetime | time) for kind in by_class)
     return list(keys if may_differ else by_class.values())
