@@ -32,6 +32,7 @@ class Way(Flag):
     CALL = auto()
     MEMBER = auto()
     """A part of a chain, group or chord, or a callback."""
+    ERRBACK = auto()
     REPLACEMENT = auto()
     RETRY = auto()
     ROUTE = auto()
@@ -45,6 +46,7 @@ class Way(Flag):
 _SUBJECTS: Final = {
     Way.CALL: "a call",
     Way.MEMBER: "a callback, or a part of a chain, group or chord",
+    Way.ERRBACK: "an errback, whose state isn't stored",
     Way.REPLACEMENT: "a replacement, which takes the place and the ID of its call",
     Way.RETRY: "a retry",
     Way.ROUTE: "a route in task_routes",
@@ -225,7 +227,7 @@ CALL_OPTIONS: Final[Mapping[str, CallOption]] = {
     "retries": CallOption(_NEW_CALL, _check_int, Trait.REQUEST),
     # The result, and what follows
     "task_id": CallOption(
-        Way.CALL | Way.MEMBER | Way.PERIODIC | Way.WORKFLOW,
+        _NEW_CALL & ~(Way.REPLACEMENT | Way.STEP) | Way.WORKFLOW,
         _check_short_string,
         Trait.ID | Trait.GROUP_ID,
         Reach.LAST,

@@ -9,6 +9,7 @@ from leveret.tasks.config.call_options import TASK_ATTRIBUTE_OPTIONS
 from leveret.tasks.config.limits import limits_of
 
 from .defaults import call_defaults
+from .option_checks import check_routing_key
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -38,6 +39,8 @@ def with_options_of_its_task(app: App, call: Signature) -> Signature:
         routed = app.routes.options(
             mapped["task"], args, mapped["kwargs"], given, task=defaults.task
         )
+        if routed.get("routing_key") and "routing_key" not in own:
+            check_routing_key(app, mapped["task"], routed)
         call.options = {
             name: value for name, value in routed.items() if name in own or name not in _PER_CALL
         }

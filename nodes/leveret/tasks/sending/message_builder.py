@@ -40,6 +40,7 @@ from leveret.tasks.support.unused_keywords import warn_once
 from .defaults import CallDefaults, call_defaults
 from .labels import own_labels
 from .message_groups import group_headers
+from .option_checks import check_routing_key
 from .signature import Signature, as_list
 
 if TYPE_CHECKING:
@@ -109,6 +110,8 @@ def build_message(
     ):
         request.headers.update(group_headers(registered_task, request))
     route = routes.route(options)
+    if "routing_key" in options and not task.options.get("routing_key"):  # `check_options` saw that
+        check_routing_key(app, task.task, options)
     properties, body = message.encode(
         request,
         serializer=options.get("serializer") or defaults.serializer,

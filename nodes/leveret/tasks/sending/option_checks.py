@@ -17,7 +17,7 @@ from leveret.tasks.config.call_options import (
 from leveret.tasks.support import tenants
 from leveret.tasks.transport.given_connections import require_own_broker
 
-from .canvas import chain, chord, chunks, group, split_options, xmap, xstarmap
+from .canvas import chain, chord, chunks, group, refuse_own_id, split_options, xmap, xstarmap
 from .signature import Signature, as_list, signature
 
 if TYPE_CHECKING:
@@ -61,7 +61,8 @@ def _check_callbacks(app: App, options: Mapping[str, Any]) -> None:
             if task is not None and task.takes_failure(callback):
                 _check_task(app, callback.task, callback.options, Way.FUNCTION)
             else:
-                check_options(app, callback, way=Way.MEMBER)
+                way = Way.MEMBER if name == "link" else Way.MEMBER | Way.ERRBACK
+                check_options(app, callback, way=way)
 
 
 def _check_parts(
@@ -86,6 +87,8 @@ def _check_parts(
         is_first = isinstance(call, group) or index == 1 or not (isinstance(call, chain) or is_last)
         inherited = for_all | (for_first if is_first else {}) | (for_last if is_last else {})
         if part.options:
+            if isinstance(part, group) and (isinstance(call, group) or not is_last):
+                refuse_own_id(part)
             _check_callbacks(app, part.options)
             require_own_broker(app, part.options)
         _check_parts(
@@ -144,22 +147,27 @@ def check_task_options(app: App, name: str, options: Mapping[str, Any], way: Way
         for option in ("unique_for", "raise_on_duplicate"):
             if options.get(option):
                 raise TypeError(f"{name}: the option {option!r} needs a key. Add unique_key")
-    key = options.get("routing_key")
-    if key and isinstance(key, str) and not _uses_routing_key(app, name, options, way):
-        raise TypeError(
-            f"{name}: the option 'routing_key' needs an exchange that reads it. Add exchange, or "
-            "use queue instead"
-        )
-
-
-def _uses_routing_key(app: App, name: str, options: Mapping[str, Any], way: Way) -> bool:
-    """Return False if the call would go to its usual queue, whatever its key says."""
-    if options.get("queue") or options.get("exchange") is not None:
-        return True
+    if not options.get("routing_key"):
+        return
     if way is Way.RETRY:
-        return False
-    task = app.tasks.find(name)
-    if app.conf.task_routes or (task is not None and (task.queue or task.exchange)):
-        return True
+        if not options.get("queue") and options.get("exchange") is None:
+            raise _unread_key_error(name)
+    elif not (app.conf.task_routes or (task is not None and (task.queue or task.exchange))):
+        check_routing_key(app, name, options)
+
+
+def check_routing_key(app: App, name: str, options: Mapping[str, Any]) -> None:
+    """Raise TypeError if a call would go to the default queue, whatever its routing key says."""
     routes = app.routes
-    return options["routing_key"] in {routes.route(options).routing_key, routes.default.routing_key}
+    key = options["routing_key"]
+    if routes.dialect.accepts_any_option or options.get("queue") or not isinstance(key, str):
+        return
+    if key not in {"", routes.route(options).routing_key, routes.default.routing_key}:
+        raise _unread_key_error(name)
+
+
+def _unread_key_error(name: str) -> TypeError:
+    return TypeError(
+        f"{name}: the option 'routing_key' needs an exchange that reads it. Add exchange, or use "
+        "queue instead"
+    )

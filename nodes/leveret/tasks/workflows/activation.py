@@ -111,6 +111,7 @@ SHORT_RUN_MS: Final = 1_000
 SMALL_RESULT_BYTES_MAX: Final = 4096
 """The maximum size of a result that shares an append with another record, or is also sent as a
 direct reply. A larger one gains little, and the broker may refuse it."""
+EXPIRED_MESSAGE: Final = "the run has expired before it could begin"
 _PROGRESS_RECORDS: Final = frozenset({StepDone, StepFailed, Signal, Cancel})
 
 
@@ -332,12 +333,18 @@ class WorkflowActivation:
             return await self._wait_for_place(seen_wakeups)
         if history.awaits_turn and self._is_woken_early():
             return list(self._wakeups)  # the start's own wake-up follows, and finds their records
+        if self._may_expire and messages.now_ms() >= history.start.expires_ms:
+            return await self._finish_run(Error(Cancelled(EXPIRED_MESSAGE)), has_expired=True)
         if await self._time_out_if_due():
             return []  # the next activation reads the record
         if history.start.deadline_ms and self._has_first_wakeup():
             await self._writer.wake_at(Timer(), history.start.deadline_ms)
         if history.awaits_place and not await self._take_place():
+            if self._may_expire and self._has_first_wakeup():
+                await self._writer.wake_at(Timer(), history.start.expires_ms)
             return await self._wait_for_place(seen_wakeups)
+        if self._may_expire:  # its code may wait without leaving any other record
+            await self._record_admission()
         if self._is_crashing_workers():
             self._pause_error = WorkerLostError(
                 f"{WORKER_CRASHES_MAX} workers in a row died while they were executing this run"
@@ -382,8 +389,7 @@ class WorkflowActivation:
             await self._resume()
             history.add(Resumed(epoch=history.epoch))
         if any(wakeup.holds_ordered_key for wakeup in self._wakeups):
-            await self._writer.write(Admitted())
-            history.add(Admitted(epoch=history.epoch))
+            await self._record_admission()
             return True
         if not history.is_requeued:
             await self._writer.send(messages.requeue_message(history.start, self._history_queue))
@@ -409,10 +415,23 @@ class WorkflowActivation:
         if any(limit.is_rate for limit in places.decode_limits(history.start.limits)):
             bind = spec.QueueBind(queue=run, exchange=exchange, routing_key=places.BEGUN_KEY)
             await self._lock.start_request(bind, spec.QueueBindOk)()
-        await self._writer.write(Admitted())
-        history.add(Admitted(epoch=history.epoch))
+        await self._record_admission()
         await self._tell_followers()
         return True
+
+    async def _record_admission(self) -> None:
+        admitted = Admitted()
+        await self._writer.write(admitted)
+        self._history.add(Admitted(epoch=self._history.epoch, at_ms=admitted.at_ms))
+
+    @property
+    def _may_expire(self) -> bool:
+        """Whether the run has `expires`, and hasn't begun. An operator's retry lifts that."""
+        history = self._history
+        assert history.start is not None
+        if not history.start.expires_ms or not history.has_timeout:
+            return False
+        return not (history.admitted_ms or history.steps or history.restart_count)
 
     @property
     def _ends_without_place(self) -> bool:
@@ -983,7 +1002,7 @@ class WorkflowActivation:
             await self._lock.delete_run()
         return handled_wakeups
 
-    async def _finish_run(self, result: Outcome[Any]) -> list[DeliveredRecord]:
+    async def _finish_run(self, result: Outcome[Any], *, has_expired: bool = False) -> list[DeliveredRecord]:
         """Write the run's result to the history, and send it to the waiting callers."""
         handled_wakeups = list(self._wakeups)
         self._is_end_reported = False
@@ -1008,7 +1027,7 @@ class WorkflowActivation:
             meta = to_task_meta(result.error)
         else:
             meta = TaskMeta("", states.SUCCESS, result.unwrap())
-        is_cancelled = is_cancelled and bool(history.cancels)
+        is_cancelled = is_cancelled and (has_expired or bool(history.cancels))
         try:
             await self._write_end(meta, is_cancelled=is_cancelled)
         except UNSTORABLE_ERRORS as error:

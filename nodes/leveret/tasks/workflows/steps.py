@@ -16,6 +16,8 @@ from heapq import heappop, heappush
 from itertools import islice
 from typing import Any, Final, cast
 
+from leveret.tasks.config.call_options import Way
+from leveret.tasks.sending.option_checks import check_options, check_run_options
 from leveret.client import AccessRefused, ClientError, PublishRefused, tracing
 from leveret.client.errors import is_permanent
 from leveret.client.typed_values import ValidationError
@@ -616,6 +618,7 @@ class StepExecutor:
         assert step.call is not None
         call = step.call
         key = self._key(step)
+        self._check_options(call.func)
         if isinstance(call.func, Workflow):
             reply_to = None if step.kind == "send" else self._writer.run
             begun = step.begun_record
@@ -641,6 +644,16 @@ class StepExecutor:
             step.has_new_run = start.is_new
         else:
             await self._writer.send_task(self._task_message(step))
+
+    def _check_options(self, target: object) -> None:
+        """Refuse the options of a signature that its step wouldn't apply."""
+        assert self._history.start is not None
+        if not histories.has_current_rules(self._history.start):
+            return  # its code may rely on their being ignored
+        if isinstance(target, Workflow):
+            check_run_options(self._writer.app, target.name, target._call_options, Way.STEP)
+        elif isinstance(target, Signature):
+            check_options(self._writer.app, target, way=Way.STEP)
 
     async def _chosen_run_id(self, step: Step) -> str:
         """Return the option `id` as the broker knows it, or "" if the step has none."""

@@ -16,7 +16,6 @@ from contextlib import nullcontext
 from contextvars import Context
 from copy import deepcopy
 from dataclasses import dataclass, field
-from datetime import timedelta
 from functools import partial, reduce
 from hashlib import sha256
 from itertools import chain, repeat
@@ -42,9 +41,11 @@ from leveret.tasks.protocol.batch import (
     ReservedNumbers,
     ordered_groups,
 )
+from leveret.tasks.protocol.times import check_time
 from leveret.tasks.sending.destinations import OutboxRow, destination_for
 from leveret.tasks.sending.labels import inherit_labels
 from leveret.tasks.sending.message_builder import send_after_publish
+from leveret.tasks.sending.option_checks import check_options
 from leveret.tasks.sending.planner import freeze
 from leveret.tasks.sending.signature import Signature, signature
 from leveret.tasks.sending.unique import UniqueKey
@@ -222,9 +223,10 @@ def serialize_call(
         ImproperlyConfigured: there is nothing to call.
     """
     call = deepcopy(task).clone(args, kwargs, **(options or {}))
-    countdown = call.options.pop("countdown", None)
-    if countdown is not None:  # count from now, not from when the relay sends it
-        call.options["eta"] = clock.now() + timedelta(seconds=float(countdown))
+    check_options(app, call)
+    if countdown := call.options.pop("countdown", None):  # count from now, not from the relay
+        check_time("countdown", countdown)
+        call.options["eta"] = message.parse_time_option("countdown", countdown, clock.now())
     current = current_call.get()
     if current is not None:
         _, parent = current

@@ -11,8 +11,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+from leveret.tasks.config.call_options import TIME_OPTIONS
 from leveret.tasks.protocol.batch import ReservedNumbers
-from leveret.tasks.protocol.times import TIME_OPTIONS
 
 
 def own_numbers(row_id: str) -> ReservedNumbers:

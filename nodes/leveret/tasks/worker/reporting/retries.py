@@ -37,6 +37,8 @@ async def retry_in_place(
         return False
     if len(messages) != 1 or attempt.request.earlier_retries:
         return False
+    if retry.options.get("compression") or retry.options.get("delivery_mode"):
+        return False  # `_is_same_call` can't see these
     [successor] = messages
     headers: dict[str, Any] = successor.properties.headers or {}
     try:
