@@ -66,7 +66,7 @@ async def test_runs_from_signatures_steps_and_repeated_starts_wait_too(
 
     async with app.open(), worker(app, app.conf.broker_url):
         first = await agent.start_async("1", "ada", "first")
-        await agent.start_async("1", "bob", "repeat")
+        await agent.start_async("1", "ada", "first")
         await group([agent.s("ada", "signature")]).send()
         await (await starter.send())
         await trio.sleep(10)

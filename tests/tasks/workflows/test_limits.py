@@ -12,7 +12,7 @@ import trio
 from leveret.management.task_services.workflows.admission import RunAdmission
 from leveret.tasks import App, Limit
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.workflows import Cancelled, TimedOut, activation
+from leveret.tasks.workflows import Cancelled, RunExists, TimedOut, activation
 from leveret.testing.tasks import worker
 from leveret.transport import Format
 from tests.support.http_api import managed
@@ -208,7 +208,8 @@ async def test_a_repeated_start_with_another_key_changes_nothing(agency):
     agent = agency.define(at_most=1, limit_by="customer")
     async with agency.open():
         await start(agent, "a1 a2")
-        await agent.start_async("a2", "b")
+        with pytest.raises(RunExists):
+            await agent.start_async("a2", "b")
         await start(agent, "b1")
         assert "a1 b1" == await agency.soon_begun(100)
 

@@ -254,6 +254,7 @@ class Workflow[**P, T](WorkflowDefinition):
         if run._chosen_start is not None:
             run._chosen_start.make_room()
         destination_for(self.app).submit(self.app, batch, run)
+        run._note_answer()
         return run
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
@@ -273,6 +274,7 @@ class Workflow[**P, T](WorkflowDefinition):
             if run._chosen_start is not None:
                 await run._chosen_start.make_room_async()
             await destination.submit_async(self.app, batch, run)
+            run._note_answer()
             return run
 
         blocking = partial(self._start_once, self._start, run, args, kwargs)
@@ -470,13 +472,17 @@ class Workflow[**P, T](WorkflowDefinition):
         self, start: Callable[..., Run[T]], run: Run[T], args: Any, kwargs: Any
     ) -> Run[T]:
         chosen_id = None if run._address.is_generated else run.id
-        return destination_for(self.app).send_once(
+        destination = destination_for(self.app)
+        started = destination.send_once(
             self.name,
             (chosen_id, args, kwargs),
             partial(start, run, args, kwargs),
             lambda run: run.id,
             lambda first_id: self.run(first_id or run.id),
         )
+        if not destination.is_broker:  # a replay of a workflow's code wouldn't know the answer
+            started._is_new = started._chosen_start = None
+        return started
 
     def _prepare_start(self, run: Run[T], args: Any, kwargs: Any) -> OutgoingBatch:
         self.check(args, kwargs)
@@ -543,6 +549,12 @@ class Run[T]:
         and after `Workflow.run`.
         """
         return self._is_new if self._chosen_start is None else self._chosen_start.is_new
+
+    def _note_answer(self) -> None:
+        """Let go of the start's message, which may be large, once `is_new` is known."""
+        if self.is_new is not None:
+            self._is_new = self.is_new
+            self._chosen_start = None
 
     @property
     def _history_queue(self) -> str:
