@@ -87,6 +87,9 @@ EXAMPLES = {
     "recheck": records.Recheck(earlier_checks=3, **DUE),
     "resume": records.Resume("o", run=RUN),
     "expiry": records.Expiry(reopen_count=1, rule="always", epoch="1.2", **DUE),
+    "unread": records.Unread(signal_key="k", epoch="1.2"),
+    "kept signal": records.KeptSignal(name="paid", signal_id="k", run=RUN, start_id="s"),
+    "ended with signals": records.Ended(status="SUCCESS", signals_below=3),
     "renew expiry": records.RenewExpiry(run=RUN),
     "leftover": records.Leftover(revoked_key="k", run=RUN, start_id="s"),
 }

@@ -16,7 +16,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
-from functools import partial
 from itertools import count
 from random import Random
 from unittest.mock import AsyncMock, patch
@@ -181,11 +180,15 @@ class Scenario:
         return number if self.case.has("repeat") else None
 
     async def repeat_signals(self) -> None:
-        """Send all signals so far again, side by side. `RunEnded` would fail the scenario."""
+        """Send all signals so far again, side by side."""
         sent = self.case.signals[: len(self.case.signals) - len(self.unsent)]
         async with self._sending, trio.open_nursery() as nursery:
             for number, name in enumerate(sent):
-                nursery.start_soon(partial(self.run.signal_async, name, number, key=number))
+                nursery.start_soon(self.repeat_signal, name, number)
+
+    async def repeat_signal(self, name: str, number: int) -> None:
+        with suppress(RunEnded):  # the run hasn't read it
+            await self.run.signal_async(name, number, key=number)
 
     async def operate(self) -> None:
         """Help the run on, knowing only what the management page shows, until it has ended."""

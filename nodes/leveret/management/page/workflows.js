@@ -38,6 +38,7 @@ const STEP_BADGE_KINDS = {
   cancelled: "warning",
   "timed out": "warning",
   "set aside": "warning",
+  unread: "warning",
 };
 const RUNS_MAX = 100;
 const WAITS_SHOWN = 3;

@@ -50,9 +50,11 @@ from .records import (
     StepSent,
     StepStarted,
     StepWarning,
+    Unread,
     Version,
     Watch,
 )
+from .resent_signals import ResentSignals, ids_of_key, set_aside_mark
 from .signal_keys import KEYS_KEPT, is_keyed_id
 
 CONSUMED_IDS_KEPT: Final = 200
@@ -92,6 +94,11 @@ class History:
         """The calls that the code has sent outside a step, by key."""
         self.set_aside: dict[str, SetAside] = {}
         """The reports of signals that the run doesn't use, by their keys."""
+        self.resent_signals = ResentSignals()
+        self.unread_keys: set[str] = set()
+        """The keys of the signals that a worker has reported as unread at the run's end."""
+        self.undone_keys: list[str] | None = None
+        """The keys of the steps that an operator has undone, until a worker has gone on."""
         self.forced_cancel: Cancel | None = None
         self.terminating_cancel: Cancel | None = None
         self.stopped_steps: set[str] = set()
@@ -224,6 +231,49 @@ class History:
         """Return whether the record with this ID has been added."""
         return id_ in self._seen_ids or id_ in self._consumed_ids
 
+    def has_arrived(self, record: Record) -> bool:
+        """Like `has_record`, for a wake-up. The repeat of a signal counts if its key is free."""
+        if not self.has_record(record.id):
+            return False
+        if isinstance(record, Signal) and self._free_id(record.id) is not None:
+            return self.resent_signals.has_arrived(record)
+        return True
+
+    def has_read(self, signal_id: str) -> bool:
+        """Return whether an ended run has read a signal with this ID, or with its key."""
+        unread = self.unread_keys.union(one.key for one in self.late_signals())
+        return any(
+            id_ not in unread and not self._is_set_aside(id_) for id_ in self._known_ids(signal_id)
+        )
+
+    def late_signals(self) -> list[Signal]:
+        """Return the signals that came too late for the run's end, and aren't reported yet."""
+        if (end := self.end_record) is None:
+            return []
+        knows_more = end.format >= records.UNREAD_SIGNALS_FORMAT
+        first = end.signals_below if knows_more else end.position + 1
+        late = takewhile(lambda event: event.position >= first, reversed(self.events))
+        return [one for one in late if type(one) is Signal and one.key not in self.unread_keys][
+            ::-1
+        ]
+
+    def take_due_repeats(self) -> list[Signal]:
+        """Return the repeats whose keys have become free, with the IDs to append them under."""
+        return self.resent_signals.take_due(self._free_id)
+
+    def _known_ids(self, signal_id: str) -> list[str]:
+        return list(takewhile(self.has_record, ids_of_key(signal_id)))
+
+    def _is_set_aside(self, signal_id: str) -> bool:
+        return signal_id in self.set_aside or set_aside_mark(signal_id) in self._consumed_ids
+
+    def _free_id(self, signal_id: str) -> str | None:
+        """Return a key's next ID, if all its signals so far were set aside."""
+        if not is_keyed_id(signal_id):
+            return None
+        id_ = next(filterfalse(self._is_set_aside, ids_of_key(signal_id)))
+        return None if self.has_record(id_) else id_
+
     def is_about_end(self, record: Expiry | EndNotice) -> bool:
         """Return whether a record refers to the current end, and not to an earlier end or run."""
         if self.start is None or self.end_record is None:
@@ -257,6 +307,8 @@ class History:
         if record.id:
             is_known = self.has_record(record.id)
             self._seen_ids[record.id] = None
+            if type(record) is Signal and is_keyed_id(record.id):
+                self.resent_signals.add(record, is_repeat=is_known)
             if is_known:
                 self._long_consumed_ids.discard(record.id)  # this copy outlasts those restarts
                 return False
@@ -295,7 +347,8 @@ class History:
         read = (id_ for id_ in self._seen_ids if id_ not in kept)
         earlier = list(filterfalse(is_keyed_id, self._consumed_ids))[-CONSUMED_IDS_KEPT:]
         earlier_keys = list(filter(is_keyed_id, self._consumed_ids))[-KEYS_KEPT:]
-        return dict.fromkeys([*earlier, *earlier_keys, *read])
+        marks = map(set_aside_mark, filter(is_keyed_id, self.set_aside))
+        return dict.fromkeys([*earlier, *earlier_keys, *marks, *read])
 
     @staticmethod
     def with_consumed_ids(restart: Restart, consumed_ids: Iterable[str]) -> Restart:
@@ -308,7 +361,8 @@ class History:
 
         Any other record before the latest restart can be deleted.
         """
-        return {self.start, self.latest_start, *self.events, *self.pending_requests.values()}
+        waiting = (*self.pending_requests.values(), *self.resent_signals)
+        return {self.start, self.latest_start, *self.events, *waiting}
 
     def _append_event(self, record: ReplayedRecord) -> None:
         self._event_count += 1
@@ -351,6 +405,8 @@ class History:
             return False
         self.steps.setdefault(step_id, record)
         self.recent_pauses.clear()
+        if record.epoch:
+            self.undone_keys = None
         if type(record) is StepDone or type(record) is StepFailed:
             self.results[step_id] = record
             if type(record) is StepFailed and self._has_failed_alone(record):
@@ -384,8 +440,11 @@ class History:
                 self.accepted_sends = set(self.direct_sends)
             case DirectSend() if record.key not in self.direct_sends:
                 self.direct_sends[record.key] = record
+            case Unread():
+                self.unread_keys.add(record.signal_key)
             case SetAside():
-                self.set_aside.setdefault(record.signal_key, record)
+                if self.set_aside.setdefault(record.signal_key, record) is record:
+                    self.resent_signals.on_set_aside(record.signal_key)
                 if record.is_answered:
                     self.pending_requests.pop(record.signal_key, None)
             case Paused():
@@ -444,6 +503,10 @@ class History:
         self.retry_count = 0
         self.reopen_count = 0
         self.has_timeout = not record.lifts_timeout
+        for event in self.events:
+            was_set_aside = event.id and set_aside_mark(event.id) in consumed_ids
+            if was_set_aside and isinstance(event, Signal) and event.id not in self.set_aside:
+                self.resent_signals.restore(event)
         self.events = [
             event
             for event in self.events
@@ -461,6 +524,9 @@ class History:
         self.accepted_sends = set()
         self.direct_sends = {}
         self.set_aside = {}
+        carried_ids = {event.id for event in self.events}
+        self.resent_signals.on_restart(carried_ids, lambda id_: self._free_id(id_) is not None)
+        self.undone_keys = None
         self.has_old_records = not record.format
         self.delivered_position = -1
         self.clock_read_position = -1
@@ -505,6 +571,7 @@ class History:
             )
             return event.step_id not in forgotten and not is_timer
 
+        self._note_undone(forgotten)
         keeps_keys = self.keys.are_kept and not retry.renews_keys
         if keeps_keys:
             self._prepare_repeats(forgotten)
@@ -520,6 +587,11 @@ class History:
             self.keys.renew(name, self.epoch)
         if not keeps_keys:
             self._renew_unused_keys()
+
+    def _note_undone(self, step_ids: set[str]) -> None:
+        calls = (at for at, one in self.steps.items() if one.step_kind in _CALL_STEPS)
+        keys = (self.step_key(step_id) for step_id in calls if step_id in step_ids)
+        self.undone_keys = [*(self.undone_keys or ()), *keys]
 
     def _renew_unused_keys(self) -> None:
         firsts = self.steps.values()
@@ -594,6 +666,7 @@ class History:
             and result.position > last_begun
             and not result.epoch  # the child wrote it
         }
+        self._note_undone(self.stopped_steps)
         self.reopened_children |= children
         for step_id in children:  # the child's next result has the same ID
             self._seen_ids.pop(self.results[step_id].id, None)
@@ -631,6 +704,7 @@ class History:
             self.awaits_place = bool(self.start.limits)
             self.has_left_key = bool(self.start.ordered_group)
         self.end_record = self.pause_record = None
+        self.unread_keys = set()
         self.is_id_free = False
         kept = set(self.events)
         if self.forced_cancel not in kept:

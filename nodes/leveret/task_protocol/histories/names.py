@@ -69,6 +69,11 @@ def describe_missing_run(queue_name: str) -> str:
     return f"workflow {workflow} has no run {id_}, or this run has expired"
 
 
+def kept_signal_id(queue_name: str) -> str:
+    """Return the ID under which the failed calls list a run's unread signals."""
+    return queue_name.removeprefix(QUEUE_PREFIX)
+
+
 def progress_key(start_id: str) -> str:
     """Return the key of a run's reports. A later run with the same ID has another."""
     return idempotency_key(start_id, "", "progress")

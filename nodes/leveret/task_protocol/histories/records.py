@@ -19,6 +19,8 @@ RECORD_FORMAT: Final = 5
 KEPT_KEYS_VERSION: Final = "leveret: this retry needs a worker of version 2.0 or later"
 """The name of the version record after which a retry keeps keys. A worker that would derive other
 keys doesn't know it, and so leaves the run to one that does."""
+UNREAD_SIGNALS_FORMAT: Final = 5
+"""The first format whose writers report a run's unread signals at its end."""
 TIMEOUT_ID: Final = "timeout"
 """The ID of the cancel that a worker writes when the run's time is up."""
 STUCK_PAUSE_NAME: Final = "Stuck"
@@ -332,6 +334,14 @@ class SetAside(Record):
     """Whether the code must not see the signal at all."""
 
 
+class Unread(Record):
+    """The run has ended without reading a signal. It counts until the run is continued."""
+
+    kind = "unread"
+
+    signal_key: str = ""
+
+
 class Interrupted(Record):
     """Counts an attempt that has no result."""
 
@@ -395,6 +405,8 @@ class Ended(Record):
     expiry_rule: str = ""
     expiry_ms: int = 0
     """The `rule` and the `due_ms` of the run's expiry. 0 means that there is none."""
+    signals_below: int = 0
+    """The signals below this position were read, unless an `Unread` record names them."""
 
     @property
     def state(self) -> str:
@@ -492,6 +504,15 @@ class RenewExpiry(Wakeup):
     """Asks a worker to replace a lost expiry."""
 
     kind = "renew-expiry"
+
+
+class KeptSignal(Wakeup):
+    """An unread signal among the failed calls. After a rerun, a worker sends it again."""
+
+    kind = "kept-signal"
+
+    name: str = ""
+    signal_id: str = ""
 
 
 class Leftover(Wakeup):

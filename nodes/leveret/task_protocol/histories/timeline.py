@@ -141,6 +141,8 @@ def _signal_event(signal: Signal, history: History) -> Event:
     if (report := history.set_aside.get(event.signal_id)) is not None:
         event.state = "set aside"
         event.error = report.body.decode(errors="replace")[:PREVIEW_LENGTH_MAX]
+    elif event.signal_id in history.unread_keys:
+        event.state = "unread"
     return event
 
 

@@ -31,6 +31,7 @@ _INTEGER_HEADERS: Final = (
     "format",
     "expires_ms",
     "clock_read",
+    "signals_below",
 )
 _HEADER_TYPES: Final = dict.fromkeys(_STRING_HEADERS, str) | dict.fromkeys(_INTEGER_HEADERS, int)
 """All headers, in the order in which they are written."""
@@ -111,6 +112,7 @@ _FIELDS_BY_TYPE: Final[dict[type[Record], _Fields]] = {
         "is_answered": _Flag("step", "answered"),
         "is_discarded": _Flag("reason", "discarded"),
     },
+    records.Unread: {"signal_key": "key"},
     records.Interrupted: {"step_key": _CORRELATION_ID},
     records.Restart: {"restart_count": "after", "lifts_timeout": _Flag("reason", "reopen")},
     records.Paused: {"error_name": "name", "lost_task": _CORRELATION_ID},
@@ -123,6 +125,7 @@ _FIELDS_BY_TYPE: Final[dict[type[Record], _Fields]] = {
         "reopen_count": "after",
         "expiry_rule": "reason",
         "expiry_ms": "due_ms",
+        "signals_below": "signals_below",
     },
     records.IdFreed: _NOTICE_FIELDS,
     records.Expired: _NOTICE_FIELDS,
@@ -136,6 +139,7 @@ _FIELDS_BY_TYPE: Final[dict[type[Record], _Fields]] = {
     records.Resume: _WAKEUP_FIELDS,
     records.Expiry: {**_WAKEUP_FIELDS, "reopen_count": "after", "rule": "reason"},
     records.RenewExpiry: _WAKEUP_FIELDS,
+    records.KeptSignal: {**_WAKEUP_FIELDS, "name": "name", "signal_id": "key"},
     records.Leftover: {**_WAKEUP_FIELDS, "revoked_key": "key", "record_id": "name"},
     UnknownRecord: {},
 }

@@ -57,9 +57,8 @@ class OutputOrder:
         self._values: dict[str, list[Entry]] = {}
         self._latest: dict[str, str] = {}
         """The latest author of each step."""
-        self._closed_steps: set[str] = set()
-        self._succeeded_steps: set[str] = set()
-        """A second copy of such a step's task may still run, but doesn't count."""
+        self._ended_steps: set[str] = set()
+        """The task of such a step, or a second copy of it, may still run, but doesn't count."""
         self._earlier_code: list[Entry] = []
         """With `_keeps_code`, what the code has emitted before the latest restart."""
 
@@ -115,11 +114,11 @@ class OutputOrder:
             self._add_output(batch)
 
     def _counts_for_run(self, author: Author) -> bool:
-        if author.restarts < self._restarts or author.step in self._closed_steps:
+        if author.restarts < self._restarts:
             return False
         if author.is_retraction:
-            self._succeeded_steps.discard(author.step)
-        return author.step not in self._succeeded_steps
+            self._ended_steps.discard(author.step)
+        return author.step not in self._ended_steps
 
     def _begin_within(self, batch: EntryBatch) -> None:
         """Take the first batch of a reader that skips. It should have the reader's last value."""
@@ -140,8 +139,7 @@ class OutputOrder:
         self._counts = {}
         self._values = {}
         self._latest = {}
-        self._closed_steps = set()
-        self._succeeded_steps = set()
+        self._ended_steps = set()
 
     def _add_output(self, batch: EntryBatch) -> None:
         author = batch.author
@@ -166,10 +164,8 @@ class OutputOrder:
         self._counts[author.id] = count + len(new)
         if author.id in self._kept_authors or (self._keeps_code and not author.step):
             self._values.setdefault(author.id, []).extend(new)
-        if author.closes_step:
-            self._closed_steps.add(author.step)
-        elif batch.state:
-            self._succeeded_steps.add(author.step)
+        if author.closes_step or batch.state:
+            self._ended_steps.add(author.step)
 
     def _meet_author(self, batch: EntryBatch) -> None:
         """Rewind unless the skipped batches can't change what this one means."""

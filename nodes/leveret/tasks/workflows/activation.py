@@ -59,7 +59,7 @@ from leveret.tasks.support import tenants
 from leveret.tasks.support.frames import clear_frames
 from leveret.tasks.transport.async_transport import AsyncTransport
 
-from . import messages, progress
+from . import kept_signals, messages, obsolete_output, progress
 from .address import RunAddress
 from .attempt import FailureReporter, StepThreadRunner
 from .code_log import CodeLog
@@ -573,6 +573,9 @@ class WorkflowActivation:
             report_failure=self._worker.report_failure,
         )
         try:
+            await obsolete_output.retract_lost_attempts(
+                self._writer, self._replay, follows_crash=reader.follows_crash
+            )
             handled_wakeups = await self._step_loop(steps)
         except ClientError as error:
             reader.error = error
@@ -707,7 +710,11 @@ class WorkflowActivation:
             or replay.unsent_entries
             or self._pause_error
         )
-        if isinstance(result, Value) and not (has_records or replay.scheduler.has_had_handlers):
+        is_plain = isinstance(result, Value) and not (
+            has_records or replay.scheduler.has_had_handlers
+        )
+        if is_plain and not obsolete_output.unfinished_keys(self._history):
+            assert isinstance(result, Value)
             with suppress(*UNSTORABLE_ERRORS):
                 end = self._end_record(TaskMeta("", states.SUCCESS, result.value))
                 return end if len(end.body) <= SMALL_RESULT_BYTES_MAX else None
@@ -773,17 +780,31 @@ class WorkflowActivation:
         """Record the signals that were set aside, after their senders have got the reasons."""
         refusals = self._replay.unstored_refusals
         self._replay.unstored_refusals = []
-        for report, error in refusals:
+        reasons = []
+        for signal, report, error in refusals:
+            is_hidden = self._workflow.app.conf.task_hide_arguments
+            reason = "(...)" if is_hidden else report.body.decode()
+            reasons.append((signal, reason))
             log.warning(
                 "the workflow run %s has ignored the signal %s. Reason: %s",
                 self._history_queue,
                 report.signal_name,
-                "(...)" if self._workflow.app.conf.task_hide_arguments else report.body.decode(),
+                reason,
             )
             requests = self._history.pending_requests
             if report.is_answered and report.signal_key in requests:
                 await self._writer.reply(requests.pop(report.signal_key), error)
-        await self._writer.write(*(report for report, _ in refusals))
+        await kept_signals.keep_set_aside(self._writer, reasons)
+        await self._writer.write(*(report for _, report, _ in refusals))
+        for _, report, _ in refusals:  # a restart may follow before they are read
+            self._history.add(report)
+
+    async def _append_due_repeats(self) -> None:
+        if repeats := self._history.take_due_repeats():
+            run = self._history_queue
+            await self._writer.send(
+                *(messages.history_and_wakeup_message(one, run) for one in repeats)
+            )
 
     async def _store_replay_records(self) -> None:
         """Write the records that the replay has produced."""
@@ -794,6 +815,7 @@ class WorkflowActivation:
             await self._store_direct_sends()
         if replay.unstored_refusals:
             await self._store_refusals()
+        await self._append_due_repeats()
         while replay.warnings:
             warning = replay.warnings.pop(0)
             if warning.subject not in self._history.warnings:
@@ -867,7 +889,7 @@ class WorkflowActivation:
             or any(step.kind in {"task", "workflow"} for step in steps)
             # Another worker may have answered a query. If not, its wake-up comes again.
             or any(
-                one.id and not isinstance(one, Query) and not self._history.has_record(one.id)
+                one.id and not isinstance(one, Query) and not self._history.has_arrived(one)
                 for one, _ in self._wakeups
             )
         )
@@ -887,7 +909,7 @@ class WorkflowActivation:
             for one in self._wakeups
             if one is not kept
             and not one.holds_ordered_key  # its acknowledgement lets the next run start
-            and (isinstance(one.record, Timer) or self._history.has_record(one.record.id))
+            and (isinstance(one.record, Timer) or self._history.has_arrived(one.record))
         ]
         if kept is None:
             limit = LARGE_RUN_WAKEUPS_MAX if self._has_large_history else REDELIVERED_WAKEUPS_MAX
@@ -1017,8 +1039,11 @@ class WorkflowActivation:
         await self._close_log(has_failed=isinstance(result, Error))
         if self._replay.unsent_entries:
             await self._send_entries()
+        if isinstance(result, Value) and self._end_with_step is None:
+            await obsolete_output.close_unfinished(self._writer, history)
         if forced is not None:
             await self._stop_abandoned_work(forced)
+        await kept_signals.keep_unread(self._writer, self._replay.unread_signals())
         is_cancelled = isinstance(result, Error) and isinstance(result.error, Cancelled)
         if is_cancelled and forced is not None and forced.is_timeout:
             result = Error(TimedOut("the run has reached its time-out"))
@@ -1042,21 +1067,9 @@ class WorkflowActivation:
             name, run_id = names.split_history_queue_name(self._history_queue)
             request = Request(name, run_id, args=(), kwargs={})
             await self._worker.report_failure(request, "a workflow run", result.error)
-        if isinstance(result, Value):
-            self._warn_of_unread(self._replay.unread_signals())
         await self._report_end(meta)
         await self._answer_queries()
         return handled_wakeups
-
-    def _warn_of_unread(self, unread: list[Signal]) -> None:
-        """Log the signals that the run has missed. The sender of an update gets an error."""
-        if missed := sorted({one.name for one in unread if not one.reply_to}):
-            log.warning(
-                "the workflow run %s has ended without reading these signals: %s. If their senders "
-                "must learn that, send them as updates",
-                self._history_queue,
-                ", ".join(missed),
-            )
 
     async def _stop_abandoned_work(self, forced: Cancel) -> None:
         """Stop the tasks and children that were open at a forced cancel, even without a replay."""
@@ -1078,6 +1091,9 @@ class WorkflowActivation:
             reopen_count=self._history.reopen_count,
             expiry_rule=self._expiry_rule,
         )
+        if self.reader.has_signals:
+            signals = (one for one in reversed(self._history.events) if type(one) is Signal)
+            end.signals_below = next((one.position + 1 for one in signals), 0)
         if (keep_s := self._workflow.keep_s) < math.inf:
             end.expiry_ms = messages.now_ms() + int(keep_s * 1000)
         serializer = self._workflow.app.conf.result_serializer
@@ -1164,8 +1180,8 @@ class WorkflowActivation:
             for record, _ in handled_wakeups:
                 if record.id in history.pending_requests:
                     await self._reply_with_result(record, meta)
-        late_ids = {one.id for one in history.events if one.position > end.position}
-        self._warn_of_unread([one for one in self._wakeups_of_kind(Signal) if one.id in late_ids])
+        await kept_signals.keep_unread(self._writer, history.late_signals())
+        await self._append_due_repeats()
         if any(isinstance(one, Query) and one.name for one, _ in self.reader.queries):
             await self._replay_new_records()
         await self._answer_queries()

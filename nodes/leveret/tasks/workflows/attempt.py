@@ -152,6 +152,11 @@ class Attempt:
     async def mark_retry(self, error: BaseException) -> None:
         """Tell the readers of the attempt's output if another attempt follows this error."""
         if self._record is not None and self._will_retry(error):
+            await self.retract_output()
+
+    async def retract_output(self) -> None:
+        """Tell the readers of the attempt's output that it doesn't count."""
+        if self._record is not None:
             await self._record.mark_next_attempt()
 
     def _append(self, kind: str, entries: Sequence[Entry]) -> None:

@@ -93,8 +93,8 @@ class Replay:
         """For each `flow.key` that the code has read in several places, the steps that got it."""
         self.unpassed_keys: dict[str, str] = {}
         """The name of each `flow.key` that the code has read, and that no step has got yet."""
-        self.unstored_refusals: list[tuple[SetAside, Exception]] = []
-        """The reports of signals that were set aside, with the errors for their senders."""
+        self.unstored_refusals: list[tuple[Signal, SetAside, Exception]] = []
+        """The signals that were set aside, with their reports and the errors for their senders."""
         self.unsent_progress: deque[object] = deque(maxlen=UNSENT_PROGRESS_MAX)
         self.unsent_entries: list[tuple[str, Entry]] = []
         """What the code has added to the run's record, each with its kind."""
@@ -212,7 +212,8 @@ class Replay:
         """Return the signals that have arrived, and that the code hasn't asked for."""
         unapplied = self.history.events[self._applied_count :]
         late = (event for event in unapplied if isinstance(event, Signal))
-        return [*self.scheduler.unread_signals, *late]
+        reported = self.history.unread_keys.union(self.history.set_aside)
+        return [one for one in (*self.scheduler.unread_signals, *late) if one.key not in reported]
 
     def close(self) -> None:
         """Unload the code. Its `finally` blocks run, but send and log nothing."""
@@ -343,7 +344,7 @@ class Replay:
                 is_discarded=discards,
                 body=error_summary(error).encode(),
             )
-            self.unstored_refusals.append((report, error))
+            self.unstored_refusals.append((signal, report, error))
 
     @contextmanager
     def try_signal(self, signal: Signal) -> Generator[Replay]:

@@ -276,7 +276,7 @@ class BranchScheduler:
 
     def deliver_signal(self, record: Signal, payload: object) -> None:
         """Pass a signal to its handler or to the first branch that waits for it, or store it."""
-        if self._is_wanted(record.name):
+        if self.result is None and self._is_wanted(record.name):
             self._hand_over(record, payload)
             self._run_ready()
         else:

@@ -56,7 +56,7 @@ from leveret.tasks.support import tenants
 from leveret.tasks.support.frames import clear_frames
 from leveret.tasks.support.public_data import printable
 
-from . import calls, messages, progress
+from . import calls, messages, obsolete_output, progress
 from .address import RunAddress
 from .attempt import Attempt, FailureReporter, StepThreadRunner
 from .context import EARLIER_ATTEMPTS_HEADER
@@ -462,6 +462,8 @@ class StepExecutor:
             elif not attempt.is_abandoned:
                 await attempt.mark_retry(original_error(raised))
                 await self._record_failed_attempt(step, original_error(raised))
+            elif self._history.forced_cancel is None:  # the run goes on without it
+                await attempt.retract_output()
             clear_frames([raised])
         else:
             try:
@@ -504,6 +506,8 @@ class StepExecutor:
     async def _record_restart(self, step: Step) -> None:
         assert step.call is not None
         unread = {one.id for one in self._scheduler.unread_signals}
+        running_keys = list(map(self._key, self._attempts))
+        await obsolete_output.close_unfinished(self._writer, self._history, running_keys)
         record = Restart(restart_count=self._history.restart_count + 1)
         record.lifts_timeout = not self._history.has_timeout
         used = self._history.consumed_ids_at(step.after_record_number, unread)

@@ -14,13 +14,20 @@ from leveret.client import AccessRefused, ClientError, Message, NotFound
 from leveret.client.errors import is_transient
 from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.histories.history import History
-from leveret.task_protocol.histories.records import Query, Record, Start, Timer, UnknownRecord
+from leveret.task_protocol.histories.records import (
+    KeptSignal,
+    Query,
+    Record,
+    Start,
+    Timer,
+    UnknownRecord,
+)
 from leveret.task_protocol.work_reports import RunningWork
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.transport.async_transport import AsyncTransport, is_closed
 
-from . import messages
+from . import kept_signals, messages
 from .activation import WorkflowActivation, WorkflowWorkerContext
 from .attempt import FailureReporter, StepThreadRunner, ThreadRunner
 from .delivered import DeliveredRecord
@@ -233,6 +240,8 @@ class WakeupConsumer:
                 self.queue.name,
             )
             self._nursery.start_soon(wakeup.ack)
+        elif type(record) is KeptSignal:
+            self._nursery.start_soon(self._send_kept_signal, record, wakeup)
         elif early_ms > 0:  # the broker's clock is ahead
             self._nursery.start_soon(self._postpone, wakeup, early_ms)
         elif run in self._wakeups:
@@ -246,6 +255,16 @@ class WakeupConsumer:
             if not self._is_batching:
                 self._is_batching = True
                 self._nursery.start_soon(self._start_runs_in_batches)
+
+    async def _send_kept_signal(self, kept: KeptSignal, wakeup: DeliveredRecord) -> None:
+        writer = RunWriter(self._workflow.app, self._transport, kept.run)
+        try:
+            await kept_signals.send_again(writer, self._transport, kept)
+        except ClientError as error:
+            log.warning("could not send a signal to %s; trying again. Reason: %s", kept.run, error)
+            await self._postpone(wakeup, LOCKED_RUN_DELAY_MS)
+        else:
+            await wakeup.ack()
 
     async def _start_runs_in_batches(self) -> None:
         """Start the first woken run at once, and batch the runs that are woken while it executes.
@@ -408,7 +427,7 @@ def _missing_record_delay_ms(history: History, wakeup: Record) -> int | None:
     # Retry a query only briefly, because its record may be missing only because another worker
     # answered and deleted it.
     waits = MISSING_RECORD_DELAYS_MS[:3] if isinstance(wakeup, Query) else MISSING_RECORD_DELAYS_MS
-    if not wakeup.id or history.has_record(wakeup.id) or not 0 <= wakeup.tries < len(waits):
+    if not wakeup.id or history.has_arrived(wakeup) or not 0 <= wakeup.tries < len(waits):
         return None
     wakeup.tries += 1
     return waits[wakeup.tries - 1]

@@ -23,6 +23,7 @@ from leveret.management.operations.queues.contents import (
 from leveret.storage import StorageError
 from leveret.task_protocol.enqueued import shown_name_in
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
+from leveret.task_protocol.histories.names import QUEUE_PREFIX
 from leveret.task_protocol.names import SCHEDULER_PREFIXES
 
 from .drops import note_queue_drops
@@ -195,6 +196,13 @@ def _failure_problems(
         "See the errors under Tasks, or with `leveret ctl list_failed_calls`. Fix the cause, and "
         "then run them again, or discard them."
     )
+    if name.startswith(QUEUE_PREFIX):  # a workflow keeps nothing else there
+        noun = "signals" if count > 1 else "signal"
+        text = f'Workflow "{name.removeprefix(QUEUE_PREFIX)}" has {count:,} unread {noun}.'
+        remedy = (
+            "See the runs and the payloads under Tasks, or with `leveret ctl list_failed_calls "
+            "--details 20`. Run them again if their runs are still open, or else discard them."
+        )
     yield Problem("failed_calls", name, text, remedy, queue.vhost, since_ms=head.ready_since_ms)
     features = context.services.queue_features(queue)
     for what, used, limit in (

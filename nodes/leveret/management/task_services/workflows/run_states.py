@@ -78,7 +78,7 @@ class RunStateReader:
                     state = await self._with_start(state, queue, request)
                 if request.record_id and state.state in run_states.ENDED_STATES:
                     history = await load_history(self._context, queue)
-                    state = replace(state, has_record=history.has_record(request.record_id))
+                    state = replace(state, has_record=history.has_read(request.record_id))
                 if lacks_place(self._context.catalog.model, queue):
                     state = replace(state, lacks_place=True)
                 return state
