@@ -30,6 +30,7 @@ def class_tag(kind: type) -> Tag:
     return Tag(class_name(kind), bases=tuple(bases))
 
 
+@lru_cache(maxsize=1024)
 def marked(tag: Tag, mark: str) -> Tag:
     """Return the tag of a value that the receiver builds without an annotation."""
     bases = (one for one in tag.bases if not one.startswith(_PREFIXES))

@@ -118,6 +118,9 @@ class Restorer:
             data = _collect(sent if _fits(sent, fitting[0]) else kind, items)
         return as_subclass(data, _class_of(fitting[0])) if len(fitting) == 1 else data
 
+    def _with(self, **changes: Any) -> Restorer:
+        return Restorer(**vars(self) | changes)  # several times as fast as `dataclasses.replace`
+
     def _restore_leaf(self, data: Any, tag: Tag, members: list[Any], *, is_open: bool) -> Any:
         kind = LEAVES.get(tag.kind)
         if kind is None:
@@ -139,7 +142,7 @@ class Restorer:
         if tag is None or SEQUENCES.get(tag.kind, kind) is kind or self.is_exact or self._outermost:
             return self
         is_exact = any(has_mark(one, CLASS, ENUM) for one in tags_in(tag)) and may_use_new_form()
-        return dataclasses.replace(self, is_exact=is_exact)
+        return self._with(is_exact=is_exact)
 
     def _container_class(self, kind: type, tag: Tag | None) -> type:
         """Return the class of a container that no annotation names."""
@@ -232,7 +235,7 @@ class Restorer:
         kind, member = found
         outermost = self._outermost or tag
         trusts_fields = outermost.is_invalid and named is None
-        inner = dataclasses.replace(self, _outermost=outermost, _trusts_fields=trusts_fields)
+        inner = self._with(_outermost=outermost, _trusts_fields=trusts_fields)
         try:
             if issubclass(kind, Enum):
                 return convert_enum(data, kind)
@@ -309,7 +312,10 @@ class Restorer:
             value = _with_fields_set(convert(data, annotation), tag)
         except ValidationError as raised:
             error = raised
-        is_done = error is None and _shape(describe(value))[1:] == _shape(tag)[1:]
+        found = describe(value)
+        is_done = error is None and (
+            (found and found[1:5]) == tag[1:5] or _shape(found)[1:] == _shape(tag)[1:]
+        )
         if is_done and not (self.keeps_fields and to_plain(value) != sent):
             return value
         try:
@@ -341,7 +347,7 @@ class Restorer:
             for one in get_args(unwrap(annotation))
         ]
         variables = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
-        inner = dataclasses.replace(self, _variables=variables)
+        inner = self._with(_variables=variables)
         if is_model:
             config = getattr(kind, "model_config", {})
             inner._has_text_for_bytes = config.get("ser_json_bytes", "utf8") == "utf8"
@@ -510,13 +516,14 @@ def _union_members(annotations: Iterable[object]) -> list[Any]:
     """Return the annotations, with each union replaced by its members."""
     members: list[Any] = []
     for annotation in annotations:
-        bare = unwrap(annotation)
-        is_union = get_origin(bare) in (Union, UnionType)
-        members += _union_members(get_args(bare)) if is_union else [annotation]
+        is_union = _class_of(annotation) in (Union, UnionType)
+        members += _union_members(get_args(unwrap(annotation))) if is_union else [annotation]
     return members
 
 
 def _class_of(annotation: object) -> Any:
+    if isinstance(annotation, type):
+        return annotation
     bare = unwrap(annotation)
     return get_origin(bare) or bare
 

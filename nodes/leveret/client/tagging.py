@@ -10,7 +10,7 @@ from __future__ import annotations
 import builtins
 import json
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta
+from datetime import datetime, time, timedelta
 from enum import Enum
 from typing import Any, Final
 
@@ -33,6 +33,7 @@ from .zone_tags import zone_tag
 FROZEN_DICT: Final[Any] = getattr(builtins, "frozendict", ())  # since Python 3.15
 _TEXT: Final = frozenset({str})
 _INT: Final = frozenset({int})
+_SCALAR_TYPES: Final = frozenset(SCALARS.values())
 _ROW_LENGTH_MAX: Final = 32
 _PLAIN_TUPLE: Final = Tag("tuple")
 
@@ -98,6 +99,8 @@ class Tagger:
             return value.tag
         if self.has_own_format(value):
             return None
+        if kind in _SCALAR_TYPES:
+            return self._describe_scalar(value)
         if isinstance(value, Enum) or fields_of(kind) is not None:
             return self._describe_typed(value, is_kept=isinstance(value, str | int | float))
         if isinstance(value, set | frozenset | range):
@@ -118,7 +121,7 @@ class Tagger:
     def _describe_scalar(self, value: object) -> Tag | None:
         if isinstance(value, datetime | time):
             tag = zone_tag(value) if self.is_exact else None
-            if tag is not None or date in self._kept:
+            if tag is not None or SCALARS["date"] in self._kept:
                 return tag
         for name, kind in SCALARS.items():
             if isinstance(value, kind):

@@ -31,8 +31,15 @@ HEADER_LENGTH_MAX: Final = 60_000
 _COMPRESS_ABOVE: Final = 500
 _DECOMPRESSED_BYTES_MAX: Final = 16 * 1024 * 1024
 PLAIN_TYPES: Final[frozenset[type]] = frozenset({str, int, float, bool, NoneType})
+# The names are written out, because freezegun replaces these classes with its own.
 SCALARS: Final[dict[str, type]] = {
-    kind.__name__: kind for kind in (datetime, date, time, timedelta, UUID, Decimal, bytes)
+    "datetime": datetime,
+    "date": date,
+    "time": time,
+    "timedelta": timedelta,
+    "UUID": UUID,
+    "Decimal": Decimal,
+    "bytes": bytes,
 }
 NUMBER_KEYS: Final[dict[str, type]] = {"int": int, "float": float}
 """JSON turns these into strings if they are the keys of a dictionary."""

@@ -4,7 +4,7 @@ import abc
 import sys
 from collections import Counter, OrderedDict, defaultdict
 from dataclasses import dataclass, make_dataclass
-from datetime import date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -204,6 +204,27 @@ def test_a_subclass_arrives_as_its_base_type_without_an_annotation():
     arrived = as_argument(Any, Box([Day(2030, 1, 2), Text("a"), Point(1, 2)]), "json")
 
     assert repr(Box([date(2030, 1, 2), "a", (1, 2)])) == repr(arrived)
+
+
+def test_times_arrive_equal_while_a_library_has_replaced_their_classes(monkeypatch):
+    """As freezegun does, in each module that has imported them."""
+
+    class Lenient(type):
+        def __instancecheck__(cls, value):
+            return isinstance(value, cls.__base__)
+
+    fakes = {one: Lenient(f"Fake{one.__name__}", (one,), {}) for one in (datetime, date)}
+    times = [fakes[datetime](2030, 3, 1, tzinfo=zone) for zone in (BERLIN, UTC)]
+    times.append(fakes[date](2030, 3, 1))
+    for module in [one for name, one in sys.modules.items() if name.startswith("leveret.")]:
+        for real, fake in fakes.items():
+            if vars(module).get(real.__name__) is real:
+                monkeypatch.setattr(module, real.__name__, fake)
+
+    for way in RECEIVERS:
+        assert times == way(Any, times, "json")
+        assert Box(times) == way(Box, Box(times), "json")
+        assert times[1] == way(fakes[datetime], times[1], "json")
 
 
 def test_a_subclass_that_its_data_cannot_build_is_an_error():

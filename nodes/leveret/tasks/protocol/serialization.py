@@ -27,7 +27,7 @@ import msgpack
 from leveret.client import Properties
 from leveret.client.round_trips import checked_tag, header_for
 from leveret.client.tagging import Tagger
-from leveret.client.type_tags import EXACT_MARK, TYPES_HEADER, ValueChanged, read_header
+from leveret.client.type_tags import EXACT_MARK, SCALARS, TYPES_HEADER, ValueChanged, read_header
 from leveret.client.typed_values import is_lazy_text, is_typed_class, to_plain
 from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
@@ -100,8 +100,8 @@ def json_default(value: object) -> object:
         type_name = marker
         encoded = encoder(value)
     elif isinstance(value, date | time):
-        base: Any = next(one for one in (datetime, date, time) if isinstance(value, one))
-        type_name = base.__name__
+        type_name = next(name for name, one in SCALARS.items() if isinstance(value, one))
+        base: Any = SCALARS[type_name]
         encoded = base.isoformat(value)  # a subclass may write another format
     elif isinstance(value, Decimal):
         type_name = "decimal"
