@@ -655,7 +655,7 @@ class Run[T]:
     def output(self, after: int = 0, timeout: float | None = None) -> Output:
         """Return what the run and its steps have emitted and will emit, for `for` or `async for`.
 
-        The loop ends with the run, even if that fails. See `AsyncResult.output`.
+        The loop ends with the run, and raises what `result` would. See `AsyncResult.output`.
         """
         check_position(after)
         self._answer(self.id)._check_results_enabled()
@@ -691,7 +691,7 @@ class Run[T]:
         key: such as a webhook's event ID. The run ignores later signals with this name and key.
 
         Raises:
-            RunEnded: the run has already ended, and this signal is no repeat.
+            RunEnded: the run has already ended, and has read no signal with this key.
         """
         self._send_input(self._make_signal(name, payload, key), payload)
 
