@@ -7,6 +7,7 @@ reply in time is left out of the result.
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -477,8 +478,17 @@ class Control:
 
 
 def flatten_reply(reply: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-    """Merge the workers' replies into one dictionary, keyed by worker name."""
-    return {name: value for one in reply for name, value in one.items()}
+    """Merge the workers' replies into one dictionary, keyed by worker name.
+
+    The second worker with one name is called `NAME (2)`.
+    """
+    merged = {}
+    counts = Counter[str]()
+    for one in reply:
+        for name, value in one.items():
+            counts[name] += 1
+            merged[name if counts[name] == 1 else f"{name} ({counts[name]})"] = value
+    return merged
 
 
 class Inspect:

@@ -37,6 +37,7 @@ class Dialect:
     reads_naive_times_as_utc: bool
     takes_first_annotation: bool
     applies_function_options: bool
+    accepts_repeated_names: bool
     binds_wrapped_function: bool
     checks_only_own_time_limits: bool
     ignores_expires_by_name: bool

@@ -136,6 +136,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "broker_user": Setting(),
     "broker_vhost": Setting(),
     "broker_write_url": Setting(),
+    "check_shared_names": Setting(default=True, parser=parse_bool),
     "control_exchange": Setting("celery"),
     "enable_utc": Setting(default=True, parser=parse_bool),
     "event_exchange": Setting("celeryev"),

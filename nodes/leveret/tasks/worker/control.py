@@ -16,7 +16,6 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from secrets import token_hex
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -27,7 +26,7 @@ import trio
 from leveret.amqp.system_queues import system_mark
 from leveret.client import Channel, Message, lowlevel
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
-from leveret.task_protocol.ids import id_text
+from leveret.task_protocol.ids import id_text, new_id
 from leveret.task_protocol.revocations import STORED
 from leveret.tasks.control import accepted, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -169,11 +168,10 @@ async def serve_control_requests(
     """Consume and answer remote-control requests, until cancelled."""
     exchange = requests_of(worker.app.conf)
     await channel.declare_exchange(exchange, "fanout", durable=False)
-    # RabbitMQ refuses a transient queue unless it is exclusive. Such a queue needs a new name,
-    # because this worker's lost connection, or a worker of the same name, may hold the last one.
+    # RabbitMQ refuses a transient queue unless it is exclusive.
     is_exclusive = not lowlevel.capabilities_of(channel).is_leveret
-    owner = f"{worker.hostname}.{token_hex(4)}" if is_exclusive else worker.hostname
-    name = f"{owner}.{exchange}"
+    # A worker of the same name, or this one's lost connection, would take some of the requests.
+    name = f"{worker.hostname}.{new_id()}.{exchange}"
     await channel.declare_queue(
         name,
         durable=False,
