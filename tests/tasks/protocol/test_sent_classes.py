@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 import pydantic
 import pytest
-from dateutil import tz
 
 from leveret.client import MSGPACK, Properties
 from leveret.client.payloads import encode_payload
@@ -233,7 +232,7 @@ def test_a_subclass_that_its_data_cannot_build_is_an_error():
 
 
 def test_a_zone_of_dateutil_keeps_its_rules():
-    at = datetime(2027, 3, 25, 9, tzinfo=tz.gettz("Europe/Berlin"))
+    at = datetime(2027, 3, 25, 9, tzinfo=pytest.importorskip("dateutil.tz").gettz("Europe/Berlin"))
     if "zoneinfo/" not in at.tzinfo._filename:
         pytest.skip("this machine has no files with zones")
 
