@@ -1,15 +1,26 @@
 """Handlers can use the stored errors of libraries as they use the originals."""
 
+import http.client
+import io
 import pickle
+import smtplib
 import subprocess
 import sys
+import urllib.error
+import xml.sax
 from collections import namedtuple
 from ipaddress import ip_address
 
 import celery
+import httpx
 import psycopg
+import psycopg2.errors
 import pytest
+import requests
 import sqlalchemy
+import tenacity
+import tornado.httpclient
+import tornado.httputil
 import yaml
 
 from leveret.tasks.execution.step_errors import step_error_to_dict
@@ -105,3 +116,83 @@ for route in runpy.run_path({__file__!r})["ROUTES"]:
 """
 
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def raised(function, *args):
+    try:
+        function(*args)
+    except Exception as error:  # noqa: BLE001 - of any library
+        return error
+    raise AssertionError(function)
+
+
+def urllib_error():
+    lines = b"Retry-After: 1\r\nLink: a\r\nLink: b\r\nSet-Cookie: hunter2\r\n\r\n"
+    headers = http.client.parse_headers(io.BytesIO(lines))
+    error = urllib.error.HTTPError("http://shop/orders", 429, "Slow", headers, io.BytesIO(b"no"))
+    with error:
+        error.read()
+    return error
+
+
+def httpx_error():
+    request = httpx.Request("PUT", "http://shop/orders")
+    return raised(httpx.Response(429, request=request).raise_for_status)
+
+
+def tornado_error():
+    headers = tornado.httputil.HTTPHeaders({"Retry-After": "1"})
+    request = tornado.httpclient.HTTPRequest("http://shop")
+    response = tornado.httpclient.HTTPResponse(request, 429, headers, io.BytesIO(b"no"))
+    return response.error
+
+
+def psycopg2_error():
+    error = psycopg2.errors.UniqueViolation("duplicate")
+    error.__setstate__({"pgcode": "23505", "pgerror": "ERROR"})
+    return error
+
+
+PARTS = {
+    "urllib": (
+        urllib_error,
+        lambda e: (e.headers["retry-after"], e.info().get_all("Link"), e.headers["x"], e.close()),
+    ),
+    "reason": (
+        lambda: requests.ConnectionError(urllib.error.URLError(OSError(111, "refused"))),
+        lambda e: (e.args[0].reason.errno, e.args[0].args[0].errno),
+    ),
+    "smtp": (
+        lambda: smtplib.SMTPRecipientsRefused({"ann@example.org": (550, b"unknown")}),
+        lambda e: e.recipients,
+    ),
+    "key": (lambda: KeyError((1, 2)), lambda e: e.args),
+    "set": (lambda: ValueError("taken", {1: {2}}), lambda e: e.args),
+    "blocked": (lambda: BlockingIOError(11, "full", 5), lambda e: e.characters_written),
+    "sax": (
+        lambda: raised(xml.sax.parseString, "<a", xml.sax.ContentHandler()),
+        lambda e: (e.getLineNumber(), e.getMessage()),
+    ),
+    "httpx": (httpx_error, lambda e: (e.response.request.method, e.request.url.path)),
+    "tornado": (tornado_error, lambda e: (e.response.headers["retry-after"], e.response.body)),
+    "psycopg2": (psycopg2_error, lambda e: (e.pgcode, e.pgerror)),
+    "tenacity": (
+        lambda: raised(tenacity.retry(stop=tenacity.stop_after_attempt(1))(int), "x"),
+        lambda e: (e.last_attempt.exception().args, type(raised(e.reraise))),
+    ),
+}
+
+
+@pytest.mark.parametrize(("make", "read"), PARTS.values(), ids=PARTS)
+def test_an_error_keeps_the_parts_that_handlers_read(make, read):
+    error = make()
+    for arrived in through_task(error), through_step(error), through_task(through_step(error)):
+        assert isinstance(arrived, type(error))
+        assert (str(error), read(error)) == (str(arrived), read(arrived))
+
+
+def test_urllibs_error_has_no_cookie_and_pretends_no_empty_body():
+    stored = step_error_to_dict(urllib_error())
+    assert "hunter2" not in str(stored)
+    with pytest.raises(OSError, match="body of this response was not stored"):
+        through_json(stored).read()

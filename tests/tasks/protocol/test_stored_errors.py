@@ -163,8 +163,9 @@ def test_a_plain_exception_is_stored_as_celery_stores_it():
     assert {"exc_type", "exc_message", "exc_module"} == exception_to_dict(KeyError(1)).keys()
 
 
-def test_an_exception_among_the_args_arrives_as_text_as_in_celery():
-    assert ("KeyError(1)",) == received(ValueError(KeyError(1))).args
+def test_an_exception_among_the_args_arrives_as_itself():
+    [inner] = received(ValueError(KeyError(1))).args
+    assert (KeyError, (1,)) == (type(inner), inner.args)
 
 
 def test_an_input_that_pydantic_hides_is_not_stored():

@@ -26,16 +26,18 @@ from leveret.tasks.support.public_data import DEPTH_MAX, peek, safe_text
 from leveret.tasks.support.stored import current_module
 
 from . import validation_errors
+from .http_stand_ins import Headers, Response, make_message, make_request, make_response
 from .library_errors import (
     StoredFields,
     error_attributes,
     httplib2_headers,
     look_alike_methods,
+    message_headers,
     named_fields,
     request_fields,
     response_fields,
     restore_library_objects,
-    status_phrase,
+    set_field,
 )
 from .serialization import from_json, json_default
 
@@ -93,7 +95,33 @@ def has_only_public_data(error: Exception) -> bool:
 
 def has_state(error: Exception) -> bool:
     """Return whether an exception holds more than its `args`."""
-    return error.__cause__ is not None or bool(public_data.public_attributes(error)[0])
+    has_parts = error.__cause__ is not None or public_data.public_attributes(error)[0]
+    return bool(has_parts or _typed_positions(error))
+
+
+def typed_args(state: str, args: Sequence[object]) -> list[object]:
+    """Return an exception's `args` from JSON, with the types that its state has kept."""
+    packed: Any = from_json(state.encode())
+    typed = () if packed.get("is_cut") else packed.get("typed", ())
+    return [_unpack(packed["args"][at]) if at in typed else one for at, one in enumerate(args)]
+
+
+def _typed_positions(error: Exception) -> list[int]:
+    """Return which of an exception's `args` its state holds better than JSON does."""
+    return [
+        position
+        for position, argument in enumerate(error.args)
+        if issubclass(type(argument), Exception)
+        or (_changes_in_json(argument, DEPTH_MAX) and public_data.is_public(argument))
+    ]
+
+
+def _changes_in_json(value: Any, depth: int) -> bool:
+    if type(value) is dict and all(type(key) is str for key in value):
+        value = list(value.values())
+    if type(value) is list:
+        return depth > 0 and any(_changes_in_json(item, depth - 1) for item in value)
+    return issubclass(type(value), Enum) or not public_data.is_scalar(value)
 
 
 def bare_error_from_state(state: str) -> Exception:
@@ -188,6 +216,8 @@ def _pack_error(error: Exception, depth: int, budget: _Budget) -> dict[str, Any]
         state["args"] = [error.message, ["list", *_pack_members(error, depth - 2, budget)]]
     else:
         state["args"] = list(_pack_args(error, depth, budget))
+        if typed := _typed_positions(error):
+            state["typed"] = typed
     public, hidden = error_attributes(error, budget.text)
     state["attributes"] = {name: _pack(value, depth, budget) for name, value in public.items()}
     originals = public_data.attributes(error)
@@ -278,9 +308,12 @@ def _pack_object(value: Any, depth: int, budget: _Budget) -> object:
     budget.has_left_out = True
     if public_data.is_httplib2_response(value):
         return _pack_object(httplib2_headers(value, budget.text), depth, budget)
+    if (headers := message_headers(value)) is not None:
+        pairs = [["tuple", name, budget.cut(text)] for name, text in budget.take(headers)]
+        return ["object", ["http.client", "HTTPMessage"], {"pairs": ["list", *pairs]}]
     if response := response_fields(value, budget.text):
-        status_code, headers, body, url = response
-        return ["response", status_code, headers, budget.cut(body), url]
+        status_code, fields, body, url = response
+        return ["response", status_code, fields, budget.cut(body), url]
     if request := request_fields(value, budget.text):
         return ["request", *request]
     if named := named_fields(value):
@@ -291,43 +324,9 @@ def _pack_object(value: Any, depth: int, budget: _Budget) -> object:
 
 # Rebuilding
 
-
-class _Headers(dict[str, str]):
-    """HTTP headers, whose names are case-insensitive."""
-
-    def __getitem__(self, name: str) -> str:
-        return super().__getitem__(name.lower())
-
-    def __contains__(self, name: object) -> bool:
-        return super().__contains__(str(name).lower())
-
-    def get(self, name: str, default: Any = None) -> Any:
-        return super().get(name.lower(), default)
-
-
-class _Response(SimpleNamespace):
-    """The parts of an HTTP response that httpx and requests have in common."""
-
-    def json(self) -> Any:
-        """Decode the body."""
-        return json.loads(self.text)
-
-
-def _status_fields(code: Any) -> dict[str, object]:
-    """Return the attributes that httpx and requests derive from a status code."""
-    phrase = status_phrase(code)
-    category = code // 100 if isinstance(code, int) else 0
-    return {
-        "status_code": code,
-        "reason": phrase,
-        "reason_phrase": phrase,
-        "ok": category < 4,
-        "is_success": category == 2,
-        "is_redirect": category == 3,
-        "is_client_error": category == 4,
-        "is_server_error": category == 5,
-        "is_error": category >= 4,
-    }
+_Headers: Final = Headers
+_Response: Final = Response
+"""Stored pickles have these names."""
 
 
 def _find_class(module: str, qualname: str, *, base: type | None = None) -> Any:
@@ -394,7 +393,7 @@ def _set_attributes(target: object, packed: dict[str, Any]) -> None:
         # Django's ValidationError lists itself, and its methods rely on that.
         lists_itself = name == "error_list" and value == ["list", public_data.stand_in(target)]
         with suppress(AttributeError, TypeError):  # read-only
-            object.__setattr__(target, name, [target] if lists_itself else _unpack(value))
+            set_field(target, name, [target] if lists_itself else _unpack(value))
 
 
 def _unpack(packed: Any) -> Any:
@@ -406,19 +405,18 @@ def _unpack(packed: Any) -> Any:
         case ["enum", [module, qualname], value]:
             kind = _find_class(module, qualname, base=Enum)
             return _unpack(value) if kind is None else kind(_unpack(value))
+        case ["object", ["http.client", "HTTPMessage"], {"pairs": pairs}]:
+            return make_message(_unpack(pairs))
         case ["object", [module, qualname], fields]:
             return _unpack_object(_find_class(module, qualname), fields)
         case ["response", status_code, headers, text, url]:
-            lower = _Headers({name.lower(): one for name, one in headers.items()})
-            content = text.encode(errors="replace")
-            fields = _status_fields(status_code)
-            return _Response(**fields, headers=lower, text=text, content=content, url=url)
+            return make_response(status_code, headers, text, url)
         case ["timedelta", *parts]:
             return timedelta(*parts)
         case ["path", text]:
             return Path(text)
         case ["request", method, url]:
-            return SimpleNamespace(method=method, url=url)
+            return make_request(method, url)
         case [name, *items]:
             return _COLLECTIONS[name](map(_unpack, items))
     return packed

@@ -8,14 +8,19 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
-from http import HTTPStatus
+from functools import partial
+from io import BytesIO
+from operator import getitem
 from types import SimpleNamespace
 from typing import Any, Final
 from urllib.parse import urlsplit, urlunsplit
 
+from leveret.tasks.exceptions import reraise
 from leveret.tasks.support.public_data import is_lazy_text, peek, public_attributes
+
+from .http_stand_ins import METHOD_FIELD, REASON_FIELD, UnreadBody, make_headers, status_phrase
 
 RESPONSE_TEXT_LENGTH_MAX: Final = 64 * 1024
 _SECRET_HEADER_PATTERN: Final = re.compile(
@@ -27,10 +32,11 @@ _CHARSET_PATTERN: Final = re.compile(r"charset=\"?([\w-]+)", re.IGNORECASE)
 _AWS_ERROR_FIELDS: Final = {"Code", "Message", "Type", "QueryErrorCode", "BucketName", "Key"}
 _POSTGRES_FIELDS: Final = b"SVCMDHstcdn"
 """The protocol's letters for severity, code, message, detail, hint, and the objects' names."""
+_PSYCOPG2_FIELDS: Final = "pgcode", "pgerror"
 _NAMED_FIELDS: Final[dict[tuple[str, str], tuple[str, ...]]] = {
     ("aiohttp", "ConnectionKey"): ("host", "port", "is_ssl", "ssl"),
     ("azure", "ODataV4Format"): ("code", "message", "target", "details", "innererror"),
-    ("tenacity", "Future"): ("attempt_number",),
+    ("tenacity", "Future"): ("attempt_number", "_exception"),
     ("tornado", "HTTPResponse"): ("code", "reason"),
     ("yaml", "Mark"): ("name", "index", "line", "column"),
 }
@@ -39,6 +45,8 @@ _PRIVATE_FIELDS: Final[dict[str, tuple[str, ...]]] = {
     "google": ("_errors", "_details", "_error_info"),
     "grpc": ("_code", "_details", "_debug_error_string"),
     "pymongo": ("_message", "_error_labels"),
+    "tornado": ("_log_message",),
+    "xml": ("_msg", "_exception", "_colnum", "_linenum"),
 }
 """By package, the private attributes of its errors that their public methods read."""
 _GRPC_STATUS_FIELDS: Final = "code", "details", "debug_error_string", "cancelled"
@@ -67,6 +75,10 @@ def error_attributes(error: BaseException, text: str) -> tuple[dict[str, Any], l
     for package, names in _PRIVATE_FIELDS.items():
         if package in packages:
             public |= {name: peek(error, name) for name in names if name in hidden}
+    if "fastapi" in packages and "_errors" in hidden:
+        lines = peek(error, "_errors")
+        is_shown = type(lines) is list and all(repr(line) in text for line in lines)
+        public |= {"_errors": lines} if is_shown else {}  # they have the request's values
     if "grpc" in packages:
         public |= _grpc_attributes(error, hidden)
     if "_request" in hidden:
@@ -108,8 +120,19 @@ def named_fields(value: object) -> dict[str, Any]:
         return _protobuf_fields(value)
     for base in kind.__mro__:
         if names := _NAMED_FIELDS.get((base.__module__.partition(".")[0], base.__name__)):
-            return {name: peek(value, name) for name in names}
+            fields = {name: peek(value, name) for name in names}
+            if base.__name__ == "HTTPResponse":
+                fields |= _tornado_content(value)
+            elif base.__name__ == "Future":  # the error's text has this, which names only classes
+                fields["_repr"] = repr(value)
+            return fields
     return {}
+
+
+def _tornado_content(response: object) -> dict[str, Any]:
+    buffer = peek(response, "buffer")
+    body = buffer.getvalue() if type(buffer) is BytesIO and not buffer.closed else b""
+    return {"headers": _headers(peek(response, "headers")), "body": body[:RESPONSE_TEXT_LENGTH_MAX]}
 
 
 def _protobuf_fields(message: Any) -> dict[str, Any]:
@@ -139,6 +162,14 @@ def _grpc_metadata(metadata: Any) -> tuple[tuple[str, object], ...]:
     return tuple((key, value) for key, value in metadata if not _SECRET_HEADER_PATTERN.search(key))
 
 
+def set_field(target: Any, name: str, value: object) -> None:
+    """Set an attribute of a rebuilt object, without running its `__setattr__`."""
+    if name not in _PSYCOPG2_FIELDS or "psycopg2" not in _packages(type(target)):
+        object.__setattr__(target, name, value)
+    else:  # they are read-only, and this sets them all
+        target.__setstate__({one: getattr(target, one) for one in _PSYCOPG2_FIELDS} | {name: value})
+
+
 def restore_library_objects(error: Any) -> None:
     """Turn the stored fields of a rebuilt error into the objects that its methods expect."""
     packages = _packages(type(error))
@@ -151,15 +182,33 @@ def restore_library_objects(error: Any) -> None:
             pairs = peek(error, f"_{name}")
             if type(pairs) is tuple:
                 setattr(error, f"_{name}", aio.Metadata(*pairs))
+    if "urllib" in packages and "hdrs" in vars(error):
+        _restore_urllib(error)
+    if "tenacity" in packages and type(attempt := peek(error, "last_attempt")) is StoredFields:
+        _restore_attempt(attempt)
+    response = peek(error, "response") if "tornado" in packages else None
+    if type(response) is StoredFields and "headers" in vars(response):
+        response.headers = make_headers(response.headers)
     httplib2 = sys.modules.get("httplib2")
     if "googleapiclient" in packages and httplib2 and type(peek(error, "resp")) is dict:
         error.resp = httplib2.Response(error.resp)
         error.resp.reason = status_phrase(error.resp.status)
 
 
-def status_phrase(code: object) -> str:
-    """Return the standard text of an HTTP status."""
-    return next((one.phrase for one in HTTPStatus if one == code), "")
+def _restore_urllib(error: Any) -> None:
+    # The error passes calls on to its file, and remembers the methods that were used.
+    for name in [name for name, value in vars(error).items() if value == "<function>"]:
+        delattr(error, name)
+    error.fp = error.file = error._closer = UnreadBody()
+
+
+def _restore_attempt(attempt: StoredFields) -> None:
+    """Give tenacity's last attempt the methods of a future."""
+    error = vars(attempt).get("_exception")
+    attempt.failed = error is not None
+    attempt.exception = partial(getitem, [error], 0)
+    if isinstance(error, Exception):
+        attempt.result = partial(reraise, None, error)
 
 
 def look_alike_methods(module: str) -> dict[str, Callable[[Any], object]]:
@@ -195,7 +244,12 @@ def response_fields(value: object, text: str) -> tuple[int, dict[str, Any], str,
     if not issubclass(type(status_code), int):
         return None
     headers = _headers(peek(value, "headers"))
-    url = peek(value, "url") or peek(peek(value, "_request"), "url")
+    request = peek(value, "_request") or peek(value, "request")
+    if type(method := peek(request, "method")) is str:
+        headers[METHOD_FIELD] = method
+    if type(reason := peek(value, "reason")) is str and reason != status_phrase(status_code):
+        headers[REASON_FIELD] = reason
+    url = peek(value, "url") or peek(request, "url")
     return status_code, headers, _body(value, headers), _url(url, text)
 
 
@@ -219,13 +273,25 @@ def is_unread_response(value: object) -> bool:
 def _headers(headers: Any) -> dict[str, Any]:
     if not issubclass(type(headers), Mapping):
         return {}
-    return {
-        name: _url(value, "", keeps_path=True) if name.lower().endswith("location") else value
-        for name, value in headers.items()
+    return dict(_public_headers(headers.items()))
+
+
+def message_headers(value: object) -> list[tuple[str, Any]] | None:
+    """Return the headers in the standard library's `HTTPMessage`, or None for other objects."""
+    kind = type(value)
+    if (kind.__module__, kind.__name__) != ("http.client", "HTTPMessage"):
+        return None
+    return _public_headers(peek(value, "_headers"))
+
+
+def _public_headers(pairs: Iterable[tuple[Any, Any]]) -> list[tuple[str, Any]]:
+    return [
+        (name, _url(value, "", keeps_path=True) if name.lower().endswith("location") else value)
+        for name, value in pairs
         if isinstance(name, str)
         and isinstance(value, str | int)
         and not _SECRET_HEADER_PATTERN.search(name)
-    }
+    ]
 
 
 def _body(response: object, headers: dict[str, Any]) -> str:

@@ -26,6 +26,7 @@ from .error_state import (
     error_state,
     has_only_public_data,
     has_state,
+    typed_args,
 )
 from .library_errors import httplib2_headers
 
@@ -170,8 +171,11 @@ def exception_from_dict(stored: Mapping[str, Any]) -> BaseException:
         with suppress(Exception):
             return error_from_state(stored[STATE_KEY])
     args = stored.get("exc_message", ())
+    if (state := stored.get(TASK_STATE_KEY)) is not None:
+        with suppress(Exception):
+            args = typed_args(state, args)
     constructed = rebuilt(stored["exc_type"], args, stored.get("exc_module"))
-    if (state := stored.get(TASK_STATE_KEY)) is None:
+    if state is None:
         return constructed
     if "_is_look_alike" in vars(type(constructed)):
         with suppress(Exception):

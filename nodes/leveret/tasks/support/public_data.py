@@ -100,6 +100,8 @@ def attributes(value: object) -> dict[str, Any]:
                 is_skipped = kind is AttributeError and name == "obj"
                 if not is_skipped and (item is not None or kind.__module__ != "builtins"):
                     found[name] = item
+    if issubclass(type(value), BlockingIOError) and hasattr(value, "characters_written"):
+        found["characters_written"] = value.characters_written
     return found | getattr(value, "__dict__", {})
 
 
