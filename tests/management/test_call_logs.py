@@ -10,13 +10,14 @@ import msgspec
 import pytest
 import trio
 
-from leveret.broker.queues.leader import result_expiry
+from leveret.broker.queues.leader import log_limit, result_expiry
+from leveret.client import connect
 from leveret.management.operations import call_records
 from leveret.task_protocol import entries
 from leveret.task_protocol.record_summary import RecordSummary, describe_record
 from leveret.tasks import App
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.execution import kept_log
+from leveret.tasks.execution import kept_log, record_writer
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.serialization import Serializer
 from leveret.tasks.worker.reporting import call_publisher
@@ -78,6 +79,8 @@ def define_feed(app: App, **options):
         ({"task_keep_logs": False}, None, []),
         ({"task_hide_arguments": True}, None, []),
         ({"task_hide_arguments": True}, True, [1, 2, 3]),
+        ({"task_keep_failed": False}, None, []),
+        ({"task_keep_failed": False}, True, [1, 2, 3]),
         ({"result_serializer": "pickle"}, None, [1, 2]),
     ],
 )
@@ -236,17 +239,73 @@ async def test_the_projects_own_serializer_writes_the_lines(app, setting, monkey
     assert [([], "x/sealed")] * 3 == found
 
 
-async def test_a_failed_call_keeps_the_lines_of_its_batch(app, caplog):
+async def test_a_call_gets_no_lines_of_the_other_calls_in_its_batch(app, caplog):
     @app.task(name="feed", shared=False, batch_size=2, batch_wait=1)
     async def feed(hares):
-        log.info("feeding %d", len(hares))
-        return [None, LookupError()]
+        log.info("feeding %s", " and ".join(hares))
+        return [LookupError() for _ in hares]
 
     async with managed() as here, worker(app, here.cluster.url):
-        ids = [(await feed.send(hare)).id for hare in ("ann", "bob")]
+        ids = [(await feed.send(hare)).id for hare in ("ann", "bob", "cy")]
         await trio.sleep(5)
-        assert [[], [(1, ["feeding 2"])]] == [texts(await record_of(here.api, one)) for one in ids]
-    assert [",".join(ids)] == [one.task_ids for one in caplog.records if one.name == log.name]
+        kept = [texts(await record_of(here.api, one)) for one in ids]
+    assert [[], [], [(1, ["feeding cy"])]] == kept
+    together, _ = (one for one in caplog.records if one.name == log.name)
+    assert ",".join(ids[:2]) == together.task_ids
+
+
+async def read_result_stream(url: str) -> bytes:
+    """Return the bodies and headers of all messages, as any client can read them."""
+    read = b""
+    async with connect(url) as connection, connection.channel() as channel:
+        with trio.move_on_after(1):
+            async for message in channel.consume("celery.results", offset="first", prefetch=100):
+                read += message.body + repr(message.headers).encode()
+    return read
+
+
+@pytest.mark.parametrize("names_queue", [True, False], ids=["3.0.0", "2.0.0"])
+async def test_lines_and_labels_need_the_permission_for_the_queue(app, names_queue, monkeypatch):
+    if not names_queue:
+        monkeypatch.setattr(record_writer, "log_headers", lambda _: {})
+    async with managed() as here, worker(app, here.cluster.url):
+        result = await app.call_async(define_feed(app).s(), labels={"hare": "hazel"})
+        await trio.sleep(5)
+        for user, may_read in ("web", False), ("hand", True):
+            readable = r"^celery(\.results)?$" if may_read else r"^celery\.results$"
+            api = await add_user(here.api, user, "", "", readable)
+            url = here.cluster.url.replace("guest:guest", f"{user}:{user}")
+            read = await read_result_stream(url)
+            assert b"SUCCESS" in read
+            assert (may_read, may_read) == (b"no hay" in read, b"hazel" in read)
+            call = await api.get(f"/api/tasks/%2F/{result.id}")
+            record = msgspec.convert(call["record"], RecordSummary)
+            shown = "".join(describe_record(record, {}))
+            assert (may_read, not may_read) == ("no hay" in shown, "permission" in shown)
+            assert may_read == bool(call["labels"])
+
+
+async def test_the_oldest_lines_make_room_but_results_stay(app, monkeypatch):
+    monkeypatch.setattr(log_limit, "LOG_BYTES_MAX", 40_000)
+
+    @app.task(name="fail", shared=False)
+    async def fail():
+        log.warning("x" * 3500)
+        raise LookupError
+
+    async with managed() as here, worker(app, here.cluster.url):
+        ids = []
+        for number in range(20):
+            if number == 15:  # a new leader must find the earlier lines
+                await here.cluster.stop(1)
+                await here.cluster.start(1)
+            ids.append((await fail.send()).id)
+            await trio.sleep(5)
+        calls = [await here.api.get(f"/api/tasks/%2F/{id_}") for id_ in ids]
+    has_lines = [bool(texts(call["record"])) for call in calls]
+    assert sorted(has_lines) == has_lines
+    assert 7 <= sum(has_lines) <= 10
+    assert all(call["attempts"][0]["state"] == "FAILURE" for call in calls)
 
 
 @pytest.mark.parametrize("keep_logs", [None, True])

@@ -18,7 +18,7 @@ from leveret.task_protocol.locks import MARKER_TIMEOUT_S, OWNER_ARGUMENT, lock_a
 
 from .arguments import decode_arguments
 
-_RECORD_ARGUMENT: Final = "x-call"
+RECORD_ARGUMENT: Final = "x-call"
 
 KeyUse = Literal["marked", "taken", "absent", "expired"]
 """A key has markers. Or else the call of its record exists, or doesn't, or the record has ended."""
@@ -49,12 +49,12 @@ class KeyRecord(msgspec.Struct, frozen=True):
     def to_arguments(self) -> Table:
         """Return the arguments of the key's queue. A redeclaration may leave the record out."""
         text = msgspec.json.encode(self).decode()
-        return {**lock_arguments(self.call.task_id), _RECORD_ARGUMENT: text}
+        return {**lock_arguments(self.call.task_id), RECORD_ARGUMENT: text}
 
 
 def read_record(lock: Queue) -> KeyRecord | None:
     """Return a key's record, or None if a client has declared the key's queue itself."""
-    text = decode_arguments(lock.arguments).get(_RECORD_ARGUMENT)
+    text = decode_arguments(lock.arguments).get(RECORD_ARGUMENT)
     try:
         return msgspec.json.decode(str(text), type=KeyRecord)
     except msgspec.DecodeError:

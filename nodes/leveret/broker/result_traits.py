@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from leveret.task_protocol import entries, lifetimes, states
+from leveret.amqp.fields import encode_table
+from leveret.task_protocol import entries, lifetimes, log_lines, states
 from leveret.task_protocol.result_reader import Report
-from leveret.task_protocol.results import NOT_A_TASK_HEADER, SAVED
+from leveret.task_protocol.results import NOT_A_TASK_HEADER, SAVED, STATE_HEADER
 
 ABANDONED_MS: Final = lifetimes.ABANDONED_S * 1000
 KEEP_NAME: Final = lifetimes.KEEP_HEADER.encode()
@@ -15,6 +16,9 @@ KEEP_NAME: Final = lifetimes.KEEP_HEADER.encode()
 ENTRIES_PREFIX: Final = entries.KEY_PREFIX
 """Begins the keys under which calls and runs store their output and their log."""
 RUN_ENTRIES_NAME: Final = entries.RUN_HEADER.encode()
+LOG_MARK: Final = encode_table({STATE_HEADER: entries.LOG})[4:]  # without the table's length
+"""The encoded header that marks log lines."""
+LOG_FILTER_VALUE: Final = log_lines.FILTER_VALUE
 entries_key: Final = entries.encoded_record_key
 
 

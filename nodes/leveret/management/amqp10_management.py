@@ -206,7 +206,8 @@ class _RequestHandler:
         count = info.messages_ready
         if (queue := names.lookup_queue(self._channel, info.name)) is not None:
             # Operations don't keep the types of numbers.
-            arguments = _decode_arguments_table(queue.arguments)
+            typed = _decode_arguments_table(queue.arguments)
+            arguments = {name: typed[name] for name in typed if name in info.arguments}
             replica = self._channel.services.queue_state(queue.uid)
             if count is None and replica is not None:  # no leader has answered
                 count = replica.live_count

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from .entries import ATTEMPTS_PER_REPLACEMENT, LOG, Author, Entry, EntryBatch, current_batches
-from .log_lines import LogLine, LogLines
+from .log_lines import WITHHELD, LogLine, LogLines
 
 ATTEMPTS_MAX: Final = 20
 """For a call, and for each step of a run."""
@@ -43,7 +43,8 @@ class AttemptSummary(msgspec.Struct, kw_only=True):
     has_later_lines: bool = False
     """Whether the attempt has logged further lines, which its worker hasn't stored."""
     unreadable_lines: str = ""
-    """The content type of lines that need the project's serializer, such as encrypted ones."""
+    """The content type of lines that need the project's serializer, such as encrypted ones.
+    It is "withheld" if the user may not read the queue of the call."""
     output: list[str] = []
     """Each value as JSON, which is cut off if it is long."""
     earlier_output: int = 0
@@ -187,7 +188,9 @@ def describe_record(summary: RecordSummary, step_names: dict[str, str]) -> Itera
 
 
 def _describe_lines(attempt: AttemptSummary) -> Iterator[str]:
-    if attempt.unreadable_lines:
+    if attempt.unreadable_lines == WITHHELD:
+        yield "(reading it needs the permission to read the call's queue)"
+    elif attempt.unreadable_lines:
         yield f"(reading it needs the serializer for {attempt.unreadable_lines})"
     if attempt.earlier_lines:
         yield f"(earlier lines: {attempt.earlier_lines})"

@@ -11,7 +11,7 @@ or third exchange, which gets only those. If nothing is bound, an event costs th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from functools import partial
 from typing import Final
 
@@ -20,7 +20,9 @@ import msgspec
 from leveret.amqp.fields import Long, Value
 from leveret.amqp.properties import Properties
 from leveret.broker.arguments import decode_arguments
+from leveret.broker.private_arguments import private_names
 from leveret.broker.routing.headers import erlang_term
+from leveret.broker.task_limits import PAUSE
 from leveret.broker.wire_types import wire_type
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Changed, Created, DeclareExchange, Deleted, Event, Restored
@@ -206,7 +208,7 @@ def _routing_key_prefix(entity: Entity) -> str | None:
             return "topic.permission"
         case Policy():
             return "policy"
-        case Parameter():
+        case Parameter() if entity.component != PAUSE:  # a pause's name has a call's key
             return "parameter"
         case _:
             return None
@@ -247,7 +249,7 @@ def _detail_headers(entity: Entity) -> EventHeaders:
                 "durable": entity.durable,
                 "auto_delete": entity.auto_delete,
                 "exclusive": entity.exclusive,
-                "arguments": _format_as_erlang_terms(entity.arguments),
+                "arguments": _format_as_erlang_terms(entity.arguments, private_names(entity)),
             }
         case Exchange():
             return {
@@ -313,11 +315,12 @@ def _limits_event(
     return f"{subject}.limits.{verb}", {**headers, "name": "limits", **set_limits}
 
 
-def _format_as_erlang_terms(arguments: bytes) -> list[Value]:
+def _format_as_erlang_terms(arguments: bytes, omitted: Container[str] = ()) -> list[Value]:
     """Format each argument as the Erlang term {name,type,value}, like RabbitMQ's plugin."""
     return [
         f"{{{erlang_term(name)},{wire_type(value)},{erlang_term(value)}}}"
         for name, value in decode_arguments(arguments).items()
+        if name not in omitted
     ]
 
 

@@ -8,6 +8,7 @@ import msgspec
 
 if TYPE_CHECKING:
     from leveret.amqp.owners import Grant
+    from leveret.broker.log_access import LogAccess
     from leveret.broker.queues.messages import Deliver, LocalConsumer
 
     from .interfaces import DeliveryEncoder
@@ -32,6 +33,8 @@ class ConsumerEntry(msgspec.Struct, eq=False):
     does, so that it can still requeue messages that it hasn't written yet."""
     position_header: PositionHeader | None = None
     """The header in which the consumer wants each message's position, if it does."""
+    log_access: LogAccess | None = None
+    """In the result stream, decides which log lines the consumer gets."""
     grant: Grant | None = None
     """Set if the consumer has become its queue's owner."""
     is_paused: bool = False

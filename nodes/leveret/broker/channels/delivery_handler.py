@@ -413,6 +413,8 @@ class DeliveryHandler:
             # the client has already acknowledged.
             settled = [sequence for sequence in repeated if sequence not in held]
             send_to_queue(self._connection, message.uid, StreamCredit(consumer.number, settled))
+        if entry.log_access is not None:
+            message.records = list(map(entry.log_access.visible_part, message.records))
         self._write_stream_deliveries(entry, message)
 
     def _write_stream_deliveries(self, entry: ConsumerEntry, message: Deliver) -> None:

@@ -52,6 +52,8 @@ class ClientPermissions:
         self._vhost = session.vhost
         self.client_id: str | None = None
         """The client identifier, if it is an MQTT client."""
+        self.checks_logs_itself = False
+        """Whether this is the node's own reader of logs, which may wait for a user's back end."""
         self._queue_aliases: dict[str, str] = {}
 
     def set_queue_alias(self, name: str, alias: str) -> None:

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from contextlib import suppress
+from functools import partial
 from itertools import starmap
 from typing import Final, NamedTuple
 
 from leveret.amqp import Properties
 from leveret.amqp.fields import Table
 from leveret.broker.access import ResourceRefused
-from leveret.broker.outside_users import Subject
+from leveret.broker.log_access import LogAccess
+from leveret.broker.outside_users import Subject, settle
 from leveret.broker.stream_keys import DELETE_HEADER, KEY_ARGUMENT
 from leveret.management.operations.access_rules import may_use_queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import direct_channel
 from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.task_protocol import entries
+from leveret.task_protocol.log_lines import QUEUE_HEADER, withheld_body
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.record_summary import RecordSummary, summarize
 from leveret.task_protocol.results import STATE_HEADER
@@ -90,16 +93,33 @@ async def summarize_record(
     if (user := await find_result_reader(context, vhost)) is None:
         return RecordSummary()
     ends = _RecordEnds()
+    access = LogAccess(context.services, user, vhost)
     async with direct_channel(context, vhost, user) as channel:
+        channel.permissions.checks_logs_itself = True
         await channel.consume_stream(RESULT_STREAM, {KEY_ARGUMENT: entries.record_key(id_)})
         while (stored := await channel.next_stored_batch()) is not None:
             for offset, record in stored:
                 headers = Properties.decode(record.header).headers or {}
                 if DELETE_HEADER in headers:
                     ends = _RecordEnds()
+                elif await _may_read(access, headers, is_run=is_run):
+                    ends.add(_Message(headers, record.body, offset))
                 else:
-                    ends.add(_Message(headers, bytes(record.body), offset))
+                    ends.add(_Message(headers, withheld_body(record.body_size), offset))
     return ends.summarize(call_number, is_run=is_run)
+
+
+async def _may_read(access: LogAccess, headers: Table, *, is_run: bool) -> bool:
+    principal = current_principal.get()
+    if principal is SUPERUSER or headers.get(STATE_HEADER) != entries.LOG:
+        return True
+    if is_run and QUEUE_HEADER not in headers:  # from 2.0.0, and the user may read this run
+        return True
+    try:
+        await settle(principal.subject, partial(access.check, headers))
+    except ResourceRefused:
+        return False
+    return True
 
 
 async def find_result_reader(context: NodeContext, vhost: str) -> Subject | None:

@@ -53,7 +53,12 @@ function Attempt({ attempt, namesStep }) {
     ${
       attempt.unreadable_lines &&
       html`<p class="quiet">
-        Only the project's own serializer can read these lines. Use <code>leveret result</code>.
+        ${
+          attempt.unreadable_lines === "withheld"
+            ? "To read these lines, you need the permission to read the call's queue."
+            : html`Only the project's own serializer can read these lines. Use${" "}
+                <code>leveret result</code>.`
+        }
       </p>`
     }
     ${

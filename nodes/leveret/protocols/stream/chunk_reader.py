@@ -19,7 +19,7 @@ from leveret.protocols.amqp10.messages import convert_to_amqp10
 from .frames import OffsetSpec, OffsetType
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from leveret.broker.queues.logs.shard import Shard
     from leveret.broker.queues.replicated.state import QueueState
@@ -30,6 +30,9 @@ CONVERTED_BYTES_MAX: Final = 64 * 1024
 LARGE_CHUNK_BYTES: Final = 64 * 1024
 """The size from which a chunk is written without waiting for a batch, and is read without using the
 cache."""
+
+type VisiblePart = Callable[[memoryview], bytes | memoryview]
+"""Returns a stored message as the subscriber may see it."""
 
 
 class ChunkFilter(NamedTuple):
@@ -86,7 +89,11 @@ def _first_sequence_since(state: QueueState, time_ms: int) -> int:
 
 
 def read_chunk(
-    log: Shard, state: QueueState, sequence: int, chunk_filter: ChunkFilter | None
+    log: Shard,
+    state: QueueState,
+    sequence: int,
+    chunk_filter: ChunkFilter | None,
+    visible_part: VisiblePart | None = None,
 ) -> tuple[StoredChunk, bytes | memoryview | None]:
     """Return the chunk that contains message `sequence`, and the chunk's encoded entries.
 
@@ -110,7 +117,7 @@ def read_chunk(
         )
         return gap, None
     if chunk is None:
-        return _convert_to_chunk(log, state, sequence, chunk_filter)
+        return _convert_to_chunk(log, state, sequence, chunk_filter, visible_part)
     entry = log.read(chunk.log_entry, skip_cache=chunk.size >= LARGE_CHUNK_BYTES)
     if chunk_filter is not None and not chunk_filter.matches(chunk.filter_values(entry)):
         return chunk, None
@@ -118,7 +125,11 @@ def read_chunk(
 
 
 def _convert_to_chunk(
-    log: Shard, state: QueueState, first: int, chunk_filter: ChunkFilter | None
+    log: Shard,
+    state: QueueState,
+    first: int,
+    chunk_filter: ChunkFilter | None,
+    visible_part: VisiblePart | None,
 ) -> tuple[StoredChunk, bytes | None]:
     """Make a chunk of consecutive messages that arrived in the same second."""
     stamp_ms = 0
@@ -155,7 +166,8 @@ def _convert_to_chunk(
     for record in records:
         if is_time_slice_used_up() and parts:
             break
-        message = convert_to_amqp10(bytes(record), redelivered=False)
+        shown = record if visible_part is None else visible_part(record)
+        message = convert_to_amqp10(bytes(shown), redelivered=False)
         parts.append(ENTRY_SIZE_STRUCT.pack(len(message)) + message)
     count = len(parts)
     data = b"".join(parts)

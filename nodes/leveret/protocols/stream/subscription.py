@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Literal
 
 from leveret.actors import is_time_slice_used_up
+from leveret.broker.log_access import without_lines
+from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.replicated import commands
 from leveret.storage import DamagedEntry
 
@@ -58,6 +60,7 @@ class StreamSubscription:
         is a single active consumer."""
         self.offset_spec = request.spec
         self._filter = parse_chunk_filter(request.properties)
+        self._visible_part = without_lines if traits_of(queue).holds_results else None
 
     def describe(self) -> SubscriptionInfo:
         """Return this subscription's statistics, for operators."""
@@ -108,7 +111,9 @@ class StreamSubscription:
         messages = 0
         while self.credit > 0 and budget_bytes > 0 and position < state.next_sequence:
             try:
-                chunk, entries = read_chunk(self.shard, state, position, self._filter)
+                chunk, entries = read_chunk(
+                    self.shard, state, position, self._filter, self._visible_part
+                )
             except DamagedEntry:
                 self._host.retry_delivery_later()
                 break

@@ -41,8 +41,6 @@ LIVE_LINES_MAX: Final = 1000
 LIVE_CHARS_MAX: Final = 256_000
 """Beyond these, an attempt sends only its last lines, at intervals that double."""
 FIRST_INTERVAL_S: Final = 5.0
-BATCH_LINES_MAX: Final = 20
-"""A batch keeps fewer lines, because each of its calls gets a copy."""
 _READABLE_SERIALIZERS: Final = frozenset({"json", "msgpack", "yaml", "pickle", "text", "raw"})
 _lock: Final = interruptible_lock()
 """Guards the lines of all attempts, so that one without lines needs no lock."""
@@ -53,9 +51,8 @@ AppendEntries = Callable[[str, Sequence[Entry]], None]
 class _Tail:
     """The last lines that aren't stored yet."""
 
-    def __init__(self, lines_max: int) -> None:
+    def __init__(self) -> None:
         self.lines: deque[LogLine] = deque()
-        self._lines_max = lines_max
         self._chars = 0
         self._total_count = 0
         self._total_chars = 0
@@ -67,7 +64,7 @@ class _Tail:
         self._total_chars += len(text)
         self._chars += len(text)
         self.lines.append(LogLine(self._total_count, created, level, logger, text))
-        while len(self.lines) > self._lines_max or self._chars > TAIL_CHARS_MAX:
+        while len(self.lines) > TAIL_LINES_MAX or self._chars > TAIL_CHARS_MAX:
             self._chars -= len(self.lines.popleft().text)
 
     def take(self) -> list[LogLine]:
@@ -102,7 +99,6 @@ class KeptLog(CallLog):
     _tail: _Tail | None = None
     _timer: trio.CancelScope | None = None
     _keeps: Keep | None = None
-    _lines_max = TAIL_LINES_MAX
 
     def __init__(
         self,
@@ -128,7 +124,9 @@ class KeptLog(CallLog):
     def _resolve_keeps(self) -> Keep:
         option = resolve_option(self._options, "keep_logs", self._conf)
         if option is None:  # a line may quote an argument
-            return Keep.NOTHING if self._conf.task_hide_arguments else Keep.FAILED
+            keeps_arguments = resolve_option(self._options, "keep_failed", self._conf)
+            is_wanted = keeps_arguments and not self._conf.task_hide_arguments
+            return Keep.FAILED if is_wanted else Keep.NOTHING
         return Keep.ALL if option else Keep.NOTHING
 
     def add(self, line: log_capture.CapturedLine) -> None:
@@ -143,7 +141,7 @@ class KeptLog(CallLog):
         """Add lines, and give them their numbers."""
         is_live = self._append is not None and self.keeps is Keep.ALL
         with _lock:
-            tail = self._tail = self._tail or _Tail(self._lines_max)
+            tail = self._tail = self._tail or _Tail()
             had_lines = bool(tail.lines)
             for line in lines:
                 tail.add(line.time, line.level, line.logger, line.text)
@@ -227,21 +225,16 @@ class KeptLog(CallLog):
 
 
 class BatchLog(KeptLog):
-    """The log of a batch's function. Nobody knows which call a line is about, so all get it."""
+    """The log of a batch's function, which only names its lines.
 
-    _lines_max = BATCH_LINES_MAX
+    Nobody knows which call a line is about, and each call may be another customer's.
+    """
+
+    _keeps = Keep.NOTHING
 
     def __init__(self, request: Request, logs: Sequence[KeptLog]) -> None:
         super().__init__(request, logs[0]._options, logs[0]._conf, None)
         self.batch_ids = [one.call_id for one in logs]
-        self._logs = logs
-
-    def hand_out(self) -> None:
-        """Give the last lines to each call."""
-        if lines := self._take_lines():
-            for one in self._logs:
-                one.extend(lines)
-        self._logs = ()
 
 
 def check_broker_keeps_logs(capabilities: Capabilities, app: App) -> None:

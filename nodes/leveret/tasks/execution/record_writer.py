@@ -17,6 +17,7 @@ from leveret.client.errors import is_permanent
 from leveret.task_protocol import entries
 from leveret.task_protocol.entries import CLOSED, LOG, OUTPUT, Author, Entry, EntryBatch
 from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.log_lines import log_headers
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import states
 from leveret.tasks.protocol.batch import OutgoingMessage
@@ -37,12 +38,14 @@ class RecordPlace(NamedTuple):
 
     lifetime: the headers that say how long the record is kept.
     stream: the result stream, if it may not exist yet.
+    queue: that of the call, or the run's history. Its permissions apply to the log.
     """
 
     id: str
     author: Author
     lifetime: Mapping[str, Any]
     stream: Queue | None
+    queue: str
 
     def messages(
         self,
@@ -56,7 +59,8 @@ class RecordPlace(NamedTuple):
         """Return the messages that add entries, which have the numbers from `first` on."""
         batch = EntryBatch(kind, self.author, first, added, state=state, is_resent=is_resent)
         parts = entries.split_batch(batch)
-        encoded = (entries.encode_batch(self.id, part, self.lifetime) for part in parts)
+        headers = {**self.lifetime, **(log_headers(self.queue) if kind == LOG else {})}
+        encoded = (entries.encode_batch(self.id, part, headers) for part in parts)
         return [OutgoingMessage("", RESULT_STREAM, *message, self.stream) for message in encoded]
 
 

@@ -97,7 +97,7 @@ class RunRecord:
         lifetime = {entries.RUN_HEADER: True, **keep_header(expires_s if self.restarts else None)}
         author = replace(author, restarts=self.restarts)
         stream = stream_queue(RESULT_STREAM, expires_s)
-        return RecordPlace(self._id, author, lifetime, stream)
+        return RecordPlace(self._id, author, lifetime, stream, self._run)
 
     async def send(self, outgoing: list[OutgoingMessage]) -> None:
         """Publish the messages of a `place`."""

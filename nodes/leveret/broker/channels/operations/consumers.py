@@ -17,6 +17,7 @@ from leveret.broker.channels.consumer_entry import ConsumerEntry
 from leveret.broker.channels.delivery_checks import has_sessions
 from leveret.broker.channels.positions import POSITION_ARGUMENT, POSITION_NAME_MAX, PositionHeader
 from leveret.broker.labels import MessageLabels
+from leveret.broker.log_access import LogAccess
 from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.header_selectors import encode_header_selector
 from leveret.broker.queues.messages import (
@@ -166,6 +167,8 @@ async def consume(
         auto_ack=no_ack,
     )
     entry.position_header = position_header
+    if traits_of(queue).holds_results and not connection.permissions.checks_logs_itself:
+        entry.log_access = LogAccess(channel.services, connection.permissions.subject, queue.vhost)
     if make_resumable is not None and not no_ack and has_sessions(queue):
         make_resumable(entry)
         channel.ack_handler.add_session(consumer, queue.uid)

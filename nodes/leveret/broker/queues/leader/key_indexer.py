@@ -35,7 +35,13 @@ from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.balance import Reason, encode_removal
 from leveret.broker.queues.replicated.key_index import BUCKET_COUNT, hash_key
 from leveret.broker.queues.replicated.state import Location, QueueState
-from leveret.broker.result_traits import ENTRIES_PREFIX, RUN_ENTRIES_NAME, ResultTraits, entries_key
+from leveret.broker.result_traits import (
+    ENTRIES_PREFIX,
+    LOG_MARK,
+    RUN_ENTRIES_NAME,
+    ResultTraits,
+    entries_key,
+)
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.consensus import ClockCorrections, Durability
 
@@ -151,6 +157,7 @@ class KeyIndexer:
         "_wants_filter_values",
         "compacts",
         "holds_results",
+        "log_bytes",
         "next_sequence",
         "on_indexed",
         "removing",
@@ -183,6 +190,8 @@ class KeyIndexer:
         """Whether a message replaces the earlier ones with its key."""
         self.holds_results = False
         """Whether a tombstone also deletes the entries of its call or run."""
+        self.log_bytes = 0
+        """At least the size of all log lines in the result stream. `LogLimit` corrects it."""
         self._tombstone_ms = 0
         """How long tombstones stay. `configure` sets it before the first `advance`."""
         self._tombstones_checked_until = 0
@@ -445,6 +454,8 @@ class KeyIndexer:
             if self._next_tombstone_ms == math.inf:
                 self._next_tombstone_ms = 0
         elif self.holds_results and message.key.startswith(ENTRIES_PREFIX):
+            if LOG_MARK in message.header:
+                self.log_bytes += message.location.size
             if self._is_of_deleted_run(message, sequence):
                 self._remove(key_hash, sequence)
         elif self.compacts:

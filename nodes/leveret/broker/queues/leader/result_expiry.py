@@ -228,6 +228,9 @@ class ResultExpiry:
         if (newest := (yield from self._newest_record(key, sequence))) is not None:
             if batch.is_log and not newest.closes_entries:
                 yield from self._visit_earlier_lines(sequence, batch, newest, due_ms + idle_ms)
+            elif newest.is_log:  # the limit for logs may remove those first
+                now_ms = self._log.now_ms()
+                self._visit_later(sequence, max(due_ms, now_ms + DAY_MS), now_ms)
             return
         now_ms = self._log.now_ms()
         if not batch.closes_entries:

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from leveret.actors import is_time_slice_used_up, tell
 from leveret.actors.pacing import STEP_BYTES_MAX, STEP_MESSAGES_MAX, STEP_ROWS_MAX
+from leveret.broker.log_access import without_lines
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import LeaderTimerFired, RestartLeader, ResumeWork
@@ -45,6 +46,7 @@ from .filters import FilterValueCache, ReaderFilter
 from .key_indexer import STEP_BYTES, KeyIndexer
 from .key_search import KeySearch
 from .key_watch import KeyWatch
+from .log_limit import LogLimit
 from .result_expiry import ResultExpiry
 from .scanned_values import ScannedValues
 
@@ -155,6 +157,7 @@ class StreamLeader(Leader):
         self._indexer: KeyIndexer | None = None
         self._compaction_deadline_ms = 0
         self._result_expiry: ResultExpiry | None = None
+        self._log_limit: LogLimit | None = None
 
     @property
     def state(self) -> QueueState:
@@ -181,6 +184,7 @@ class StreamLeader(Leader):
         state = self.state
         skipped = 0
         has_yielded = False
+        holds_results = self._features.traits.holds_results
         if state.stream is not None and cursor.pacer.must_wait(UNPACK_STEP_BYTES):
             raise UnpackingUnfinished(cursor)
         start = max(start, state.first_sequence, cursor.sequence)
@@ -188,7 +192,8 @@ class StreamLeader(Leader):
             for sequence, location in self._unpacker.messages_from(state, start, cursor):
                 if location is not None:
                     has_yielded = True
-                    yield sequence, read_record(self._unpacker, location)
+                    record = read_record(self._unpacker, location)
+                    yield sequence, without_lines(record) if holds_results else record
                 else:
                     skipped += 1
                 if skipped == STEP_MESSAGES_MAX or self._has_unpacked_enough(
@@ -222,6 +227,8 @@ class StreamLeader(Leader):
             tell(self._ref, RestartLeader())
         if new != old and self._result_expiry is not None:
             self._result_expiry = self.indexer.on_indexed = None
+        if self._log_limit is not None:
+            self._log_limit.set_features(features)
         self._retention = new
         self._timer.cancel()
         self._next_to_expire = None
@@ -241,6 +248,10 @@ class StreamLeader(Leader):
             self._deliver(state)
         if self._result_expiry is not None:
             self._result_expiry.advance(state)
+        if self._features.traits.holds_results:
+            if self._log_limit is None:
+                self._log_limit = LogLimit(state, self._features, self.indexer, self._ref)
+            self._log_limit.advance(state)
         if self._indexer is not None:
             self._indexer.release_entry()
         self._unpacker.clear()

@@ -131,6 +131,7 @@ async def _read_states(context: NodeContext, vhost: str, id_: str) -> _States:
     ends = deque[_AttemptEnd](maxlen=ATTEMPTS_MAX + 1)
     is_reused = False
     async with direct_channel(context, vhost, user) as channel:
+        channel.permissions.checks_logs_itself = current_principal.get() is SUPERUSER
         await channel.consume_stream(RESULT_STREAM, {KEY_ARGUMENT: [id_]})
         while (batch := await channel.next_stored_batch()) is not None:
             for offset, record in batch:

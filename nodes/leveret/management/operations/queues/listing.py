@@ -14,9 +14,11 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 import click
 import msgspec
 
+from leveret.actors import paced
 from leveret.amqp.system_queues import SystemKind
 from leveret.broker.policies.merge import apply_policies
 from leveret.broker.policies.system_queues import KINDS_WITH_STATE, LOSS_BY_KIND
+from leveret.broker.private_arguments import private_names, public_arguments, source_queue
 from leveret.broker.queues.features import resolve_delivery_limit
 from leveret.broker.queues.messages import GetCounts, Purge
 from leveret.broker.queues.replicated.balance import Balance
@@ -26,6 +28,7 @@ from leveret.management.operations.access_rules import (
     VHOST_CONTENTS_ACCESS,
     VHOST_OVERVIEW_ACCESS,
     AmqpQueueAccess,
+    may_use_queue,
 )
 from leveret.management.operations.catalog_access import (
     ChangeOutcome,
@@ -66,6 +69,7 @@ from leveret.management.operations.stats import (
     net_count,
     stats_json,
 )
+from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.node.definitions.json_tables import arguments_as_json
 from leveret.node.plurals import Count
 
@@ -248,7 +252,22 @@ async def list_queues(
             _queue_info(context, queue, voters.get(queue.shard)), counts_by_uid.get(queue.uid)
         )
 
-    return ClusterListing(rows=await map_cooperatively(queues, info_of), silent=silent)
+    rows = await map_cooperatively(queues, info_of)
+    if current_principal.get() is not SUPERUSER:
+        async for index, queue in paced(enumerate(queues)):
+            if not private_names(queue).isdisjoint(rows[index].arguments):
+                rows[index] = await _visible_info(context, queue, rows[index])
+    return ClusterListing(rows=rows, silent=silent)
+
+
+async def _visible_info(context: NodeContext, queue: Queue, info: QueueInfo) -> QueueInfo:
+    if await may_use_queue(context, queue.vhost, source_queue(queue), "read"):
+        return info
+    return msgspec.structs.replace(
+        info,
+        arguments=public_arguments(queue, info.arguments),
+        effective_arguments=public_arguments(queue, info.effective_arguments or {}),
+    )
 
 
 @list_queues.command(columns_argument(QueueInfo))

@@ -143,7 +143,6 @@ class Batch:
                 before_call=lambda: None,
                 in_child=in_child,
             )
-            await batch_log.wait_for_lines(has_failed=True)
         except* (Exception, TaskKilled) as errors:  # noqa: BLE001 - an item may be unpicklable
             failure = repr(errors)
         else:
@@ -158,7 +157,6 @@ class Batch:
                 return
         finally:
             release_call(request)
-            batch_log.hand_out()
         log.warning(
             "a batch of task %s has failed, so each of its %d calls runs again alone:\n%s",
             task.name,

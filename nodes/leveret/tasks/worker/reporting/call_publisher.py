@@ -81,7 +81,7 @@ class CallPublisher:
         app = self._app
         request = attempt.request
         if (run := self._run_record(attempt)) is not None:
-            return run.place(_step_author(request)), run.send
+            return run.place(_step_author(request))._replace(queue=attempt.queue), run.send
         call_number = Report.from_headers(request.headers).call_number
         author = Author(new_id(), attempt_number(request), call_number=call_number)
         lifetime = keep_header(app.conf.result_expires)
@@ -90,9 +90,8 @@ class CallPublisher:
             # Keeping results forever says nothing about a call that has none.
             lifetime = {NO_END_HEADER: True, **keep_header(app.conf.result_expires or ABANDONED_S)}
         stream = None if has_stream else stream_queue(RESULT_STREAM, app.conf.result_expires)
-        return RecordPlace(request.id, author, lifetime, stream), partial(
-            self._send_entries, attempt
-        )
+        place = RecordPlace(request.id, author, lifetime, stream, attempt.queue)
+        return place, partial(self._send_entries, attempt)
 
     async def replace_interrupted_output(self, attempt: Attempt, state: str) -> None:
         """Let a step's repeat after a crash replace the earlier output, even if it has none."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from leveret.task_protocol.enqueued import DJANGO_RUNNER, enqueued_field, hidden_arguments
 from leveret.task_protocol.labels import LABELS_HEADER
 from leveret.task_protocol.lifetimes import DUE_HEADER, NO_END_HEADER, keep_header
+from leveret.task_protocol.log_lines import QUEUE_HEADER
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import (
     CALL_NUMBER_HEADER,
@@ -91,6 +92,7 @@ def state_messages(
         run_headers |= keep_header(app.conf.result_expires)
         if LABELS_HEADER in request.headers:  # the call's page needs them after its message is gone
             run_headers[LABELS_HEADER] = request.headers[LABELS_HEADER]
+            run_headers[QUEUE_HEADER] = request.delivery_info.get("queue")
         if eta is not None:
             run_headers[DUE_HEADER] = eta.isoformat()
         if is_explicit and task and task.is_ignored(app.conf, request, states.SUCCESS):
