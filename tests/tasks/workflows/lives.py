@@ -131,11 +131,11 @@ class Life:
 
 
 @asynccontextmanager
-async def workers(app):
+async def workers(app, **options):
     """Run a node. Yield a function that starts a worker, and the HTTP API."""
 
     async def start_worker():
-        await nursery.start((life := Life(app)).run)
+        await nursery.start((life := Life(app, **options)).run)
         return life
 
     async with managed() as here:

@@ -6,6 +6,7 @@ import pytest
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from tests.tasks.kills import in_new_process
+from tests.tasks.workflows.asyncio_twin import differences
 from tests.tasks.workflows.disturbances import THEMES, Case, failures, play, shrink
 from tests.tasks.workflows.lives import ABSENCES
 from tests.tasks.workflows.programs import Node, walk
@@ -55,6 +56,31 @@ def found_with(seeds, **options):
 @pytest.mark.smoke
 def test_generated_workflows_keep_all_invariants():
     assert found_with(range(len(THEMES)), tries=3) is None
+
+
+@pytest.mark.slow
+def test_generated_code_sees_the_same_contexts_and_times_as_on_asyncio():
+    assert [] == differences(range(8))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", range(100, 500, 100))
+def test_much_generated_code_sees_the_same_as_on_asyncio(first):
+    assert [] == differences(range(first, first + 100))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "edit",
+    [
+        SourceEdit(f"{HERE}.scheduler:BranchScheduler.inherit_context", ".copy()", ""),
+        SourceEdit(f"{HERE}.clock:RunClock._correct", "> TOLERANCE_MS", "< 0"),
+    ],
+    ids=["shared context", "stale clock"],
+)
+def test_the_comparison_with_asyncio_finds_a_planted_mistake(edit):
+    with source_edits_applied([edit]):
+        assert differences(range(5, 8))
 
 
 @pytest.mark.parametrize("seed", [7310011, 8420030])
