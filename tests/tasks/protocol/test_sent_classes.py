@@ -17,6 +17,7 @@ from leveret.client.payloads import encode_payload
 from leveret.client.type_tags import TYPES_HEADER, Tag, ValueChanged, is_builtin, write_header
 from leveret.client.typed_values import ValidationError
 from leveret.tasks import App, chord, group
+from leveret.tasks.app.dynamic_schedule import decode_schedule_message, schedule_batch
 from leveret.tasks.config import dialects
 from leveret.tasks.execution.validation import TypeConverter
 from leveret.tasks.protocol import serialization
@@ -44,6 +45,7 @@ from tests.tasks.protocol.test_values_arrive_equal import (
     as_message,
     as_result,
     consume,
+    delivery,
 )
 
 if TYPE_CHECKING:
@@ -124,6 +126,13 @@ async def test_nested_values_pass_every_way_of_sending(leveret_broker, autojump_
             got += [one.value async for one in source.output() if not one.is_new_attempt]
 
     assert [expected] * 11 == list(map(exact_form, got))
+
+
+def test_a_schedule_keeps_nested_values(app):
+    [sent] = schedule_batch(app, {"args": VALUES}).messages
+    arrived = decode_schedule_message(app, delivery(sent.properties, sent.body))
+
+    assert exact_form(VALUES) == exact_form(as_argument(Any, arrived["args"], "json"))
 
 
 def test_an_eager_call_gets_nested_values(app):

@@ -8,11 +8,13 @@ import pytest
 
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Signal, Start, StepDone
+from leveret.tasks import App
 from leveret.tasks.workflows import messages
 from leveret.tasks.workflows.errors import Mismatch
 from leveret.tasks.workflows.ordered_sets import with_ordered_sets
 from leveret.tasks.workflows.stored.plain_values import EXACT_FORMAT, NEW_VALUES_VERSION
 from tests.support.nested_values import REPEATED, Box, Coat, Hare, Lesson, Leveret
+from tests.tasks.workflows import test_replay
 from tests.tasks.workflows.test_replay import Run, step
 
 NEW = records.RECORD_FORMAT
@@ -133,6 +135,19 @@ def test_a_set_has_the_same_order_in_each_process(value, find):
 
     assert [value] * 4 == got
     assert [sorted(NAMES)] * 4 == [list(find(one)) for one in got]
+
+
+@pytest.mark.parametrize("serializer", ["msgpack", "yaml", "pickle"])
+def test_a_set_is_ordered_with_any_serializer(monkeypatch, serializer):
+    async def main(flow, names):
+        messages.set_record_value(Signal(), names, serializer)  # it can be sent on
+        return list(names)
+
+    monkeypatch.setattr(
+        test_replay, "CONF", App(set_as_current=False, accept_content=[serializer]).conf
+    )
+
+    assert sorted(NAMES) == started(main, NAMES, serializer=serializer).result.unwrap()
 
 
 def test_a_set_that_an_annotation_has_made_is_ordered_too():

@@ -19,7 +19,7 @@ from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.results import SAVED, TaskMeta
 from leveret.tasks import states
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.tagging import needs_no_tags
+from leveret.tasks.protocol.plain_data import needs_no_tags
 
 if TYPE_CHECKING:
     from leveret.tasks.config.configuration import Configuration

@@ -26,7 +26,7 @@ from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
 from leveret.tasks.exceptions import InvalidTaskError, Retry
 
 from . import serialization
-from .tagging import are_scalars
+from .plain_data import are_scalars
 
 if TYPE_CHECKING:
     from leveret.task_protocol.entries import Entry

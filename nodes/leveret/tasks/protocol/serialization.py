@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import date, datetime, time
 from decimal import Decimal
+from functools import cache
 from importlib import import_module
 from io import BytesIO
 from typing import Any, Final, NamedTuple
@@ -34,7 +35,7 @@ from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, In
 
 from . import tagged
 from .lookalikes import find_lookalike, marker_of
-from .tagging import KEPT_TYPES, needs_no_tags
+from .plain_data import KEPT_TYPES, needs_no_tags
 
 
 class EncodedBody(NamedTuple):
@@ -219,6 +220,21 @@ def _import_yaml() -> Any:
     return yaml
 
 
+@cache
+def _yaml_dumper() -> Any:
+    """Return a safe dumper that also takes the ordered sets of a workflow."""
+    dumper: Any = type("Dumper", (_import_yaml().SafeDumper,), {})
+    dumper.add_multi_representer(set, dumper.represent_set)
+    return dumper
+
+
+def _yaml_encode(value: object) -> bytes:
+    text: str = _import_yaml().dump(
+        value, None, _yaml_dumper(), allow_unicode=True, sort_keys=False
+    )
+    return text.encode()
+
+
 def _import_pickle() -> Any:
     import pickle  # noqa: PLC0415 - import only if used
 
@@ -292,7 +308,7 @@ for _known in (
         "yaml",
         "application/x-yaml",
         "utf-8",
-        lambda value: _import_yaml().safe_dump(value, allow_unicode=True, sort_keys=False).encode(),
+        _yaml_encode,
         lambda body: _import_yaml().safe_load(body),
         needs_tags=True,
         keeps_order=True,

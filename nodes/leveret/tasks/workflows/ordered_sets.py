@@ -112,15 +112,13 @@ def with_ordered_sets(value: Any, seen: set[int] | None = None) -> Any:
 
 
 def _order_parts(value: Any, seen: set[int]) -> None:
-    if isinstance(value, dict):
-        for key, item in value.items():
-            value[key] = with_ordered_sets(item, seen)
-    elif isinstance(value, list):
-        value[:] = [with_ordered_sets(item, seen) for item in value]
-    else:
-        kind: type = type(value)
-        for name in fields_of(kind) or ():
+    kind: type = type(value)
+    if isinstance(value, dict | list):
+        for key, old in value.items() if isinstance(value, dict) else enumerate(value):
+            if (new := with_ordered_sets(old, seen)) is not old:
+                value[key] = new
+    elif (fields := fields_of(kind)) is not None:
+        for name in (*fields, "__pydantic_extra__"):
             old = getattr(value, name, None)
             if (new := with_ordered_sets(old, seen)) is not old:
                 object.__setattr__(value, name, new)
-        with_ordered_sets(getattr(value, "__pydantic_extra__", None), seen)
