@@ -75,7 +75,7 @@ class Tagger:
         self._check = check
         self._kept = kept
         self._marks_classes = marks_classes
-        self._inner = self if check is None else Tagger()
+        self._field_tagger = self if check is None else Tagger()
         """Finds the tags of fields and keys, whose types no serializer keeps."""
         self._row_tags: dict[tuple[object, ...], Tag | None] = {}
         self._frozen_dict_count = 0
@@ -145,7 +145,8 @@ class Tagger:
             tags = {
                 name: part
                 for name, field in fields.items()
-                if (part := self._inner.describe(getattr(value, name, None))) or field.is_excluded
+                if (part := self._field_tagger.describe(getattr(value, name, None)))
+                or field.is_excluded
             }
             given = getattr(value, "__pydantic_fields_set__", fields)
             unset = tuple(name for name in fields if name not in given)
@@ -193,7 +194,7 @@ class Tagger:
         if isinstance(key, Enum):
             return self._describe_typed(key, is_kept=isinstance(key, str))
         if is_typed_class(type(key)) or (type(key) is bytes and bytes not in self._kept):
-            return self._inner.describe(key)
+            return self._field_tagger.describe(key)
         if isinstance(key, bool | None):
             return Tag("constant") if self.is_exact else None
         return next((Tag(one.__name__) for one in (int, float) if isinstance(key, one)), None)

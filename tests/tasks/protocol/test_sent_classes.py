@@ -37,10 +37,9 @@ from tests.support.nested_values import (
     exact_form,
     nested_values,
 )
-from tests.tasks.protocol.test_values_arrive_equal import (
+from tests.support.tasks.value_ways import (
     ACCEPT,
     WAYS,
-    Login,
     as_argument,
     as_message,
     as_result,
@@ -278,6 +277,10 @@ def test_a_class_that_no_module_has_needs_an_annotation(way, value):
     assert value == way(type(value), value, "json")
     with pytest.raises(ValueError, match="top level of a module"):
         way(Any, value, "json")
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
 
 
 def test_an_instance_that_would_change_is_an_error_without_an_annotation():

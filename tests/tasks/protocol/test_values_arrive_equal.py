@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-import pickle
 import sys
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import Enum
-from types import SimpleNamespace
 from typing import Any
 
 import pydantic
@@ -17,87 +15,25 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from leveret.client import JSON, MSGPACK, Consumer, Properties
-from leveret.client.payloads import encode_payload
+from leveret.client import JSON, Properties
 from leveret.client.type_tags import TYPES_HEADER, Tag, ValueChanged, write_header
 from leveret.client.typed_values import as_json, convert
-from leveret.task_protocol.results import TaskMeta
-from leveret.tasks import App, chord, group, signature
-from leveret.tasks.protocol import message, serialization
-from leveret.tasks.results.cache import state_message
+from leveret.tasks import chord, group
 from leveret.tasks.sending.outbox.rows import deserialize_call, serialize_call
-from leveret.tasks.worker.reporting.direct_reply import _reply_properties
 from tests.support.generated_types import annotated_values, snapshot
 from tests.support.loose_values import loose_values
+from tests.support.tasks.value_ways import (
+    WAYS,
+    as_argument,
+    as_message,
+    as_result,
+    consume,
+    echo_task,
+    receive_call,
+)
 from tests.support.tasks.values import Charge, Event, Refund
 
-ACCEPT = serialization.content_types(["json", "msgpack"])
 REFUSALS = (TypeError, ValueError)
-
-
-def echo_task(annotation, serializer="json"):
-    def echo(value):
-        return value
-
-    echo.__annotations__ = {"value": annotation, "return": annotation}
-    app = App("farm", backend="rpc://", set_as_current=False)
-    app.conf.update(task_serializer=serializer, accept_content=["json", "msgpack"])
-    return app.task(name="echo")(echo)
-
-
-def receive_call(task, *args):
-    sent = task.app._sender.message_for(task.s(*args).set(task_id="1"), chain=())
-    return message.decode(sent.properties, sent.body, ACCEPT)
-
-
-def as_argument(annotation, value, serializer):
-    task = echo_task(annotation, serializer)
-    return task._convert_arguments(receive_call(task, value).args, {})[0][0]
-
-
-def after_retry_in_a_process(annotation, value, serializer):
-    task = echo_task(annotation, serializer)
-    args = pickle.loads(pickle.dumps(receive_call(task, value).args))
-    return task._convert_arguments(receive_call(task, *args).args, {})[0][0]
-
-
-def through_builtin_task(annotation, value, serializer):
-    accumulate = echo_task(Any, serializer).app.tasks["celery.accumulate"]
-    passed_on = accumulate._bind(*receive_call(accumulate, value).args, index=0)()
-    return as_argument(annotation, passed_on, serializer)
-
-
-def in_signature_argument(annotation, value, serializer):
-    callback = as_argument(Any, echo_task(annotation).s(value), serializer)
-    return as_argument(annotation, signature(callback).clone().args[0], serializer)
-
-
-def as_direct_reply(annotation, value, serializer):
-    return as_result(annotation, value, serializer, _reply_properties)
-
-
-def as_result(annotation, value, serializer, select=lambda properties: properties):
-    task = echo_task(annotation, serializer)
-    sent = state_message(TaskMeta("1", "SUCCESS", value), "results", "1", serializer)
-    task.app._results.take_reply(delivery(select(sent.properties), sent.body))
-    return task.AsyncResult("1").get()
-
-
-def as_message(annotation, value, serializer):
-    content_type = (JSON if serializer == "json" else MSGPACK).content_type
-    body, properties = encode_payload({"it": value}, Properties(content_type=content_type))
-    return consume(dict[str, annotation], properties, body)["it"]
-
-
-def delivery(properties, body):
-    return SimpleNamespace(properties=properties, headers=properties.headers or {}, body=body)
-
-
-def consume(annotation, properties, body):
-    async def handle(value, _): ...
-
-    handle.__annotations__ = {"value": annotation}
-    return Consumer(None, "queue", handle)._decode(delivery(properties, body))
 
 
 def check(way, case, serializer):
@@ -112,8 +48,6 @@ def check(way, case, serializer):
         assert is_retyped or snapshot(value) == snapshot(arrived)
 
 
-WAYS = [as_argument, after_retry_in_a_process, as_result, as_message]
-WAYS += [through_builtin_task, in_signature_argument, as_direct_reply]
 SERIALIZERS = st.sampled_from(["json", "msgpack"])
 
 

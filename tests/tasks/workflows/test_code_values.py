@@ -14,8 +14,8 @@ from leveret.tasks.workflows.errors import Mismatch
 from leveret.tasks.workflows.ordered_sets import with_ordered_sets
 from leveret.tasks.workflows.stored.plain_values import EXACT_FORMAT, NEW_VALUES_VERSION
 from tests.support.nested_values import REPEATED, Box, Coat, Hare, Lesson, Leveret
-from tests.tasks.workflows import test_replay
-from tests.tasks.workflows.test_replay import Run, step
+from tests.support.tasks import replays
+from tests.support.tasks.replays import Run, step
 
 NEW = records.RECORD_FORMAT
 NAMES = {f"hare {number:02}" for number in range(30)}
@@ -144,7 +144,7 @@ def test_a_set_is_ordered_with_any_serializer(monkeypatch, serializer):
         return list(names)
 
     monkeypatch.setattr(
-        test_replay, "CONF", App(set_as_current=False, accept_content=[serializer]).conf
+        replays, "CONF", App(set_as_current=False, accept_content=[serializer]).conf
     )
 
     assert sorted(NAMES) == started(main, NAMES, serializer=serializer).result.unwrap()
