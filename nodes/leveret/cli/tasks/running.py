@@ -45,10 +45,12 @@ from leveret.node.version import version
 from leveret.tasks import App, signals
 from leveret.tasks.app import INCLUDE_ENV_VARIABLE, URL_ENV_VARIABLES
 from leveret.tasks.app.loader import import_path_of
+from leveret.tasks.app.name_check import hold_names
 from leveret.tasks.beat import Beat
 from leveret.tasks.compat.worker_internals import check_result_backend
 from leveret.tasks.config import dialects
 from leveret.tasks.config.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
+from leveret.tasks.protocol.worker_names import default_nodename
 from leveret.tasks.support import gevent_loop
 from leveret.tasks.transport.async_transport import connect_with_retry
 from leveret.tasks.worker import Worker
@@ -227,7 +229,9 @@ def run_scheduler(
 
 async def _run_beat(app: App, scheduler: Beat) -> None:
     connect_to = connect_with_retry() if app.conf.retries_first_connection else connect
-    async with app.open(name="beat", connect_to=connect_to) as link:
+    async with app.open(name="beat", connect_to=connect_to) as link, trio.open_nursery() as nursery:
+        hold = partial(hold_names, is_worker=False, is_scheduler=True)
+        await nursery.start(hold, app, link.connection, default_nodename("beat@"))
         await scheduler.run(link)
 
 

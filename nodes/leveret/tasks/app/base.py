@@ -71,6 +71,8 @@ from leveret.tasks.workflows import Flow, Workflow
 from leveret.tasks.workflows.options import Duration
 
 from .backend import Backend
+from .definitions import Definition
+from .discovery import MAIN_MODULE_NAMES
 from .dynamic_schedule import DynamicSchedule
 from .log import Logging
 from .task import (
@@ -84,8 +86,6 @@ from .task import (
 )
 
 CONFIG_MODULE_ENV_VARIABLE: Final = "CELERY_CONFIG_MODULE"
-MAIN_MODULE_NAMES: Final = ("__main__", "__mp_main__")
-"""The names of the program's main module, in the parent and in a spawned child process."""
 URL_ENV_VARIABLES: Final = {
     "broker_url": "CELERY_BROKER_URL",
     "result_backend": "CELERY_RESULT_BACKEND",
@@ -103,7 +103,10 @@ _STEP_TASKS_MAX: Final = 1024
 _ENTRY_DIGEST_LENGTH: Final = 16
 """How much of the hash of its hidden arguments goes into the name of a schedule's entry."""
 
+_RENAME: Final = "Rename one of them, or pass another name="
+
 _shared_tasks: dict[str, Task[..., Any, Any]] = {}
+_shared_definitions: dict[str, Definition] = {}
 _apps: WeakSet[App] = WeakSet()
 _task_definitions: dict[str, tuple[Callable[..., Any], Mapping[str, Any]]] = {}
 """The function and options of every task that any app has defined, by task name."""
@@ -220,6 +223,9 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
         if method is not None:
             self.on_configure.connect(lambda _: method())
         self.tasks = TaskRegistry(_shared_tasks)
+        self._definitions = {name: _shared_definitions.get(name) for name in _shared_tasks}
+        """Those of the tasks and workflows, by name."""
+        self._entry_definitions: dict[str, Definition] = {}
         self._limit_sizes: dict[str, object] = {}
         self._limit_users: dict[str, str] = {}
         self._lifespan = Lifespan(conf)
@@ -812,6 +818,7 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
         name = name or self.gen_task_name(function.__name__, function.__module__)
         new_workflow = Workflow(self, function, name, **options)
         self._add_limits(new_workflow._shared_limits, "workflow")
+        self._define(name, Definition.here("workflow", function))
         self.workflows[name] = new_workflow
         return new_workflow
 
@@ -862,13 +869,33 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
         base = Task if isinstance(self.task_cls, str) else self.task_cls
         task = task_from_function(function, {"base": base, **options})
         self._add_limits(task._shared_limits, "task")
-        if is_shared:  # only now, so that other apps don't get a refused definition
-            _task_definitions.setdefault(options["name"], (function, options))
+        is_new_version = self._define(task.name, Definition.here("task", function))
+        # Only now, so that other apps don't get a refused definition.
+        if is_shared and (is_new_version or options["name"] not in _task_definitions):
+            _task_definitions[options["name"]] = function, options
         # Flask projects set `app.Task` after their modules have defined the tasks.
         task.has_default_class = "base" not in options and function not in BUILTIN_TASKS.values()
         task = self._register(task)
         self._apply_task_class([task], self.task_cls)
         return task
+
+    def _define(self, name: str, definition: Definition) -> bool:
+        """Make room for a task or a workflow. Return whether it replaces an earlier version.
+
+        Raises:
+            ImproperlyConfigured: another one has the name.
+        """
+        if dialects.current.accepts_repeated_names and definition.kind == "task":
+            return False
+        is_taken = name in self.tasks or name in self.workflows
+        first = self._definitions.get(name) if is_taken else None
+        definition.check_replaces(first, name, _RENAME)
+        if definition.is_repeat_of(first):
+            return False
+        self._definitions[name] = definition
+        self.tasks.pop(name, None)
+        self.workflows.pop(name, None)
+        return is_taken
 
     def _register_tasks_of_other_apps(self) -> None:
         """Register the tasks of the program's other apps too, using this app's task class.
@@ -921,6 +948,7 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
             and not task_class.name
         ):
             instance.name = self.gen_task_name(task_class.__name__, task_class.__module__)
+        self._define(instance.name, Definition.here("task", task))
         return self._register(instance)
 
     def add_periodic_task(
@@ -947,13 +975,18 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
             return f"{call.task}({digest})"
 
         name = name_entry()
-        self.periodic[name] = {
+        entry = {
             "task": call.task,
             "schedule": schedule,
             "args": call.args,
             "kwargs": call.kwargs,
             "options": call.options,
         }
+        if not dialects.current.accepts_repeated_names:
+            definition = Definition.here("periodic task", entry)
+            definition.check_replaces(self._entry_definitions.get(name), name, _RENAME)
+            self._entry_definitions[name] = definition
+        self.periodic.setdefault(name, {}).update(entry)  # `beat_schedule` may have this object
 
         def add_to_schedule() -> None:
             shown = name_entry()  # the settings may have been loaded since
@@ -1045,8 +1078,20 @@ def shared_task(function: Any = None, /, **options: Any) -> Any:
     if function.__module__ in MAIN_MODULE_NAMES:
         name = current_app.gen_task_name(function.__name__, function.__module__)
     task = task_from_function(function, {"base": Task, "name": name, **options})
+    definition = Definition.here("task", function)
     if task.name in _shared_tasks:
-        return _shared_tasks[task.name]
+        first = _shared_definitions.get(task.name)
+        if dialects.current.accepts_repeated_names or definition.is_repeat_of(first):
+            return _shared_tasks[task.name]
+        definition.check_replaces(first, task.name, _RENAME)
+    for app in list(_apps):
+        if task.name in _shared_tasks and app.tasks.get(task.name) is _shared_tasks[task.name]:
+            del app.tasks[task.name]
+        if task.name not in app.tasks and task.name not in app.workflows:
+            app._definitions[task.name] = definition
+        elif not dialects.current.accepts_repeated_names:
+            definition.check_replaces(app._definitions.get(task.name), task.name, _RENAME)
+    _shared_definitions[task.name] = definition
     _shared_tasks[task.name] = task
     task.has_default_class = "base" not in options
     for app in list(_apps):

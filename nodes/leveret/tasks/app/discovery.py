@@ -12,6 +12,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
+MAIN_MODULE_NAMES: Final = ("__main__", "__mp_main__")
+"""The names of the program's main module, in the parent and in a spawned child process."""
 DJANGO_SETTINGS_ENV_VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
 
 

@@ -9,17 +9,18 @@ there, because it can check them while no scheduler is running.
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.amqp.system_queues import system_mark
-from leveret.client import Message, PreconditionFailed, Properties
+from leveret.client import AccessRefused, Message, NotFound, PreconditionFailed, Properties
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.extensions.periodic_tasks import ManagePeriodicTask, PeriodicTaskReply
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
-from leveret.task_protocol.names import SCHEDULE_QUEUE_PREFIX
+from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX
 from leveret.tasks.config.call_options import Way
 from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import accepted
@@ -34,6 +35,8 @@ from leveret.tasks.sending.destinations import destination_for
 from leveret.tasks.sending.message_builder import build_message
 from leveret.tasks.sending.option_checks import check_options
 from leveret.tasks.sending.signature import Signature
+
+from .discovery import MAIN_MODULE_NAMES
 
 if TYPE_CHECKING:
     from leveret.extensions.periodic_tasks import Action
@@ -100,6 +103,34 @@ async def _ask_node(request: ManagePeriodicTask, channel: OperationChannel) -> P
         raise OperationalError(
             f"the node cannot {request.action} a periodic task. Upgrade it first. Reason: {error}"
         ) from None
+
+
+async def _has_scheduler(app_name: str, channel: OperationChannel) -> bool:
+    try:
+        lock = await channel.declare_queue(BEAT_QUEUE_PREFIX + app_name, passive=True)
+    except NotFound, AccessRefused:
+        return False
+    return bool(lock.consumer_count)
+
+
+def _check_app_name(app: App) -> None:
+    """Refuse a change that no scheduler would read, because the app is `App(__name__)`."""
+
+    def has_scheduler(name: str) -> bool:
+        return app._transports.for_thread().run_operation(partial(_has_scheduler, name))
+
+    name = str(app.main)
+    if name in MAIN_MODULE_NAMES:
+        is_unread = name != "__main__" or not (app.runs_tasks or has_scheduler(name))
+    else:
+        module = sys.modules.get(name)
+        is_in_module = any(value is app for value in getattr(module, "__dict__", {}).values())
+        is_unread = is_in_module and has_scheduler("__main__") and not has_scheduler(name)
+    if is_unread:
+        raise ImproperlyConfigured(
+            f"no scheduler reads the schedule of the app {name!r}. With App(__name__), a script's "
+            'app has another name than an imported one. Give it a fixed name, as in App("shop")'
+        )
 
 
 class _SchedulerAnswer(AsyncResult[list[dict[str, Any]]]):
@@ -217,4 +248,5 @@ class DynamicSchedule:
         return answer
 
     def _publish(self, payload: Mapping[str, Any], *, expiration: str | None = None) -> None:
+        _check_app_name(self._app)
         self._app._sender.send(schedule_batch(self._app, payload, expiration=expiration))

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
+from leveret.tasks.config import dialects
 from leveret.tasks.config.call_options import Way, options_for
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.times import check_time, check_time_options
@@ -67,6 +68,12 @@ def configured_entries(app: App) -> list[PeriodicEntry]:
             "beat_schedule must be a dictionary of dictionaries, such as {'feed': {'task': "
             "'farm.feed', 'schedule': 30.0}}"
         )
+    for name, added in app.periodic.items():
+        if schedule.get(name, added) != added and not dialects.current.accepts_repeated_names:
+            raise ImproperlyConfigured(
+                f"beat_schedule and add_periodic_task both define the entry {name!r}, but only one "
+                "of the two could run. Rename one of them"
+            )
     for name, definition in {**schedule, **app.periodic}.items():
         missing = [key for key in ("task", "schedule") if not definition.get(key)]
         if missing:

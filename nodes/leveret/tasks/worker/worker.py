@@ -27,6 +27,7 @@ from leveret.client import (
 from leveret.common.shared_journal import CrashReport
 from leveret.tasks import signals
 from leveret.tasks.app import App
+from leveret.tasks.app.name_check import hold_names
 from leveret.tasks.beat import Beat
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.config.task_options import resolve_option
@@ -321,6 +322,8 @@ class Worker(WorkerState):
             runnables: dict[str, Any] = {**self.app.tasks, **self.app.workflows}
             ordered = [name for name, runnable in runnables.items() if runnable.ordered_by]
             check_broker_keeps_order(transport.connection.capabilities, ordered)
+            hold = partial(hold_names, is_worker=True, is_scheduler=self._beat is not None)
+            await background.start(hold, self.app, transport.connection, self.hostname)
             for work in (
                 partial(self.events.run, heartbeat_s=self._heartbeat_s),
                 partial(control.serve_control_requests, self, mailbox),
