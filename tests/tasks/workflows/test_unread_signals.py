@@ -182,4 +182,4 @@ def test_a_signal_that_overtakes_the_end_is_late(record_format, late):
     end = Ended(epoch="0.0", format=record_format, signals_below=2)
     history = History([Start("start"), Signal("a"), Signal("b"), end, Signal("c")])
     assert [*late] == [one.id for one in history.late_signals()]
-    assert [*late] == [id_ for id_ in "abc" if not history.has_read(id_)]
+    assert [*late] == [id_ for id_ in "abc" if id_ not in history.read_ids()]

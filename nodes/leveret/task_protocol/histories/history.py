@@ -54,7 +54,7 @@ from .records import (
     Version,
     Watch,
 )
-from .resent_signals import ResentSignals, ids_of_key, set_aside_mark
+from .resent_signals import ResentSignals, first_id, ids_of_key, is_set_aside_mark, set_aside_mark
 from .signal_keys import KEYS_KEPT, is_keyed_id
 
 CONSUMED_IDS_KEPT: Final = 200
@@ -239,12 +239,14 @@ class History:
             return self.resent_signals.has_arrived(record)
         return True
 
-    def has_read(self, signal_id: str) -> bool:
-        """Return whether an ended run has read a signal with this ID, or with its key."""
+    def read_ids(self) -> set[str]:
+        """Return the IDs with which the signals were sent that an ended run has read.
+
+        They include the IDs of other records, because a restart doesn't tell them apart.
+        """
         unread = self.unread_keys.union(one.key for one in self.late_signals())
-        return any(
-            id_ not in unread and not self._is_set_aside(id_) for id_ in self._known_ids(signal_id)
-        )
+        known = filterfalse(is_set_aside_mark, [*self._consumed_ids, *self._seen_ids])
+        return {first_id(id_) for id_ in known if id_ not in unread and not self._is_set_aside(id_)}
 
     def late_signals(self) -> list[Signal]:
         """Return the signals that came too late for the run's end, and aren't reported yet."""
@@ -260,9 +262,6 @@ class History:
     def take_due_repeats(self) -> list[Signal]:
         """Return the repeats whose keys have become free, with the IDs to append them under."""
         return self.resent_signals.take_due(self._free_id)
-
-    def _known_ids(self, signal_id: str) -> list[str]:
-        return list(takewhile(self.has_record, ids_of_key(signal_id)))
 
     def _is_set_aside(self, signal_id: str) -> bool:
         return signal_id in self.set_aside or set_aside_mark(signal_id) in self._consumed_ids

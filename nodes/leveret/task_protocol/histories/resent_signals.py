@@ -17,6 +17,7 @@ from .records import Signal
 from .signal_keys import is_keyed_id
 
 _NUMBER_SEPARATOR: Final = "+"
+_SET_ASIDE_SUFFIX: Final = "!"
 
 
 def first_id(signal_id: str) -> str:
@@ -32,7 +33,12 @@ def ids_of_key(signal_id: str) -> Iterator[str]:
 
 def set_aside_mark(signal_id: str) -> str:
     """Return what a restart lists among the consumed IDs for a signal that was set aside."""
-    return signal_id + "!"
+    return signal_id + _SET_ASIDE_SUFFIX
+
+
+def is_set_aside_mark(id_: str) -> bool:
+    """Return whether an ID comes from `set_aside_mark`."""
+    return is_keyed_id(id_) and id_.endswith(_SET_ASIDE_SUFFIX)
 
 
 class ResentSignals:

@@ -121,8 +121,8 @@ async def _send_signal(
     except OperationalError as error:
         unsent_start = error
     try:
-        await transport.run_operation(partial(check_receiver, run, signal, may_be_sent=True))
-        await publish_confirmed(transport, messages.history_and_wakeup_message(signal, run))
+        if await transport.run_operation(partial(check_receiver, run, signal, may_be_sent=True)):
+            await publish_confirmed(transport, messages.history_and_wakeup_message(signal, run))
     except (MessageTooLarge, RunEnded) as error:
         return error
     except UnknownRun as error:

@@ -39,8 +39,10 @@ async def check_exists(run: str, channel: OperationChannel) -> None:
 
 async def check_receiver(
     run: str, record: Record, channel: OperationChannel, *, may_be_sent: bool = False
-) -> None:
+) -> bool:
     """Raise an error unless a run exists, and is still open if the record is a signal.
+
+    Return False if the run has read this signal and has ended, so that nobody needs it again.
 
     may_be_sent: a worker that has died may have sent this record, and it may have ended the run.
         That is always assumed of a signal with a key.
@@ -50,13 +52,13 @@ async def check_receiver(
     """
     if not isinstance(record, Signal):
         await check_exists(run, channel)
-        return
+        return True
     may_be_repeat = may_be_sent or is_keyed_id(record.id)
     request = GetRunState(run, record_id=record.id if may_be_repeat else "")
     with _unknown_if_missing(run):
         found = await channel.request(request, RunState)
     if found.state not in run_states.ENDED_STATES or found.has_record:
-        return
+        return not found.has_record
     workflow, id_ = names.split_history_queue_name(run)
     if record.reply_to:
         raise NoAnswer(f"run {id_} of {workflow} has ended without answering this update")

@@ -851,7 +851,8 @@ class Run[T]:
             send()
 
     def _send(self, record: Record, deadline: Deadline) -> None:
-        self._look_up(partial(self._check_receiver, record), deadline)
+        if not self._look_up(partial(self._check_receiver, record), deadline):
+            return
         deadline.check_caller()
         self._app._sender.send(self._batch_for_record(record))
         if isinstance(record, Input):
@@ -868,7 +869,8 @@ class Run[T]:
         )
 
     async def _send_from_loop(self, record: Record) -> None:
-        await self._look_up_async(partial(self._check_receiver, record))
+        if not await self._look_up_async(partial(self._check_receiver, record)):
+            return
         await self._app._sender.send_async(self._batch_for_record(record))
         if isinstance(record, Input):
             self._workflow._sent_records.add_input(self._history_queue)
@@ -920,5 +922,5 @@ class Run[T]:
         await self._send_async(record)
         return await answer
 
-    async def _check_receiver(self, record: Record, channel: OperationChannel) -> None:
-        await check_receiver(self._history_queue, record, channel)
+    async def _check_receiver(self, record: Record, channel: OperationChannel) -> bool:
+        return await check_receiver(self._history_queue, record, channel)

@@ -51,6 +51,7 @@ TAIL_RECORDS: Final = 8
 END_PARTS_MAX: Final = 64
 """Each part costs a read of the whole record, so a result that needs more is left to a worker."""
 KNOWN_RUNS_MAX: Final = 10_000
+FINAL_IDS_MAX: Final = 20_000
 
 
 class RunStateReader:
@@ -59,6 +60,21 @@ class RunStateReader:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._limits: dict[int, trio.Semaphore] = {}
+        self._final_ids: dict[int, set[str]] = {}
+        """What some runs that have succeeded have read, by their queues' UIDs, oldest first."""
+        self._final_id_count = 0
+
+    async def _read_ids(self, queue: Queue) -> set[str]:
+        if (ids := self._final_ids.get(queue.uid)) is not None:
+            return ids
+        history = await load_history(self._context, queue)
+        ids = history.read_ids()
+        if history.state == run_states.SUCCESS and queue.uid not in self._final_ids:
+            while self._final_id_count > FINAL_IDS_MAX:
+                self._final_id_count -= len(self._final_ids.pop(next(iter(self._final_ids))))
+            self._final_ids[queue.uid] = ids
+            self._final_id_count += len(ids)
+        return ids
 
     async def __call__(self, queue: Queue, request: GetRunState) -> RunState | None:
         """Return a run's state, or None if its history has no leader now."""
@@ -77,8 +93,8 @@ class RunStateReader:
                 if request.reads_start:
                     state = await self._with_start(state, queue, request)
                 if request.record_id and state.state in run_states.ENDED_STATES:
-                    history = await load_history(self._context, queue)
-                    state = replace(state, has_record=history.has_read(request.record_id))
+                    has_read = request.record_id in await self._read_ids(queue)
+                    state = replace(state, has_record=has_read)
                 if lacks_place(self._context.catalog.model, queue):
                     state = replace(state, lacks_place=True)
                 return state
