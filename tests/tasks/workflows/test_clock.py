@@ -291,3 +291,18 @@ async def test_slow_functions_delay_no_timer(app, done):
         assert (1, None) == await (await main.send())
 
     assert steps.RUNNING_ACTIONS_MAX == len(done)
+
+
+async def test_timers_that_are_all_over_after_an_outage_end_in_their_order(app):
+    @app.workflow
+    async def main(flow):
+        return await flow.first(*map(flow.sleep, [19, 17, 15, 11, 13, 16, 18]))
+
+    async with workers(app) as (start_worker, _):
+        life = await start_worker()
+        run = await main.send()
+        await trio.sleep(3)
+        life.stop()
+        await trio.sleep(30)
+        await start_worker()
+        assert (3, None) == await run

@@ -3,6 +3,7 @@
 import gc
 import inspect
 import re
+import warnings
 from contextlib import suppress
 
 import pytest
@@ -14,10 +15,12 @@ from tests.tasks.workflows.test_replay import Run, step
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture(autouse=True, scope="module")
 def _no_garbage_collector():
     gc.disable()
     yield
+    with warnings.catch_warnings(action="ignore"):  # or a later test would get the warnings
+        gc.collect()
     gc.enable()
 
 
@@ -164,11 +167,13 @@ def test_the_run_pauses_before_it_ends(main, result):
         play(main, result=result)
 
 
-def test_a_helper_that_is_returned_is_named():
+@pytest.mark.parametrize("use", ["returns", "a step gets"])
+def test_a_helper_that_is_taken_for_its_result_is_named(use):
     async def main(flow):
-        return helper(flow)
+        result = helper(flow)
+        return result if use == "returns" else await flow.call(print, result)
 
-    with pytest.raises(Mismatch, match=r"returns helper\(…\) without `await`"):
+    with pytest.raises(Mismatch, match=rf"{use} helper\(…\) without `await`"):
         Run(main)
 
 
@@ -216,3 +221,12 @@ def test_steps_may_be_dropped_after_a_cancel(main):
     run.cancel(is_forced=True)
 
     assert Value(None) == run.result
+
+
+def test_other_code_still_gets_pythons_warning_with_its_own_line():
+    play(helper)
+
+    with pytest.warns(RuntimeWarning, match="'step' was never awaited") as caught:
+        step()
+
+    assert [__file__] == [one.filename for one in caught]

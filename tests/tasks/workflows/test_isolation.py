@@ -166,3 +166,30 @@ async def test_what_a_step_awaits_can_stop_without_cancelling_the_run(app, place
         elif work == "revoked task":
             await api.call("POST", f"/api/tasks/%2F/{keys[0]}/revoke")
         assert "nobody" == await run
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize("path", ["workflow-runs/%2F/main/one/retry", "workflow-batches/%2F/retry"])
+async def test_a_retry_gives_the_parent_of_a_cancelled_child_a_new_one(app, path):
+    keys = []
+
+    @app.workflow
+    async def child(flow):
+        await flow.sleep(10)
+        return "done"
+
+    @app.workflow(name="main")
+    async def main(flow):
+        keys.append(flow.key)
+        return await flow.call(child)
+
+    async with workers(app) as (start_worker, api):
+        await start_worker()
+        run = await main.start_async("one")
+        await trio.sleep(2)
+        await child.run(keys[0]).cancel_async()
+        with pytest.raises(StepCancelled, match="child"):
+            await run
+        await api.call("POST", f"/api/{path}", {"state": "failure"} if "batch" in path else {})
+        await trio.sleep(1)
+        assert "done" == await main.run("one")

@@ -1024,7 +1024,9 @@ class WorkflowActivation:
             await self._lock.delete_run()
         return handled_wakeups
 
-    async def _finish_run(self, result: Outcome[Any], *, has_expired: bool = False) -> list[DeliveredRecord]:
+    async def _finish_run(
+        self, result: Outcome[Any], *, has_expired: bool = False
+    ) -> list[DeliveredRecord]:
         """Write the run's result to the history, and send it to the waiting callers."""
         handled_wakeups = list(self._wakeups)
         self._is_end_reported = False

@@ -5,7 +5,7 @@ needless. So the coroutines of `flow` are kept here, and are judged at fixed poi
 branch that has built them waits, and when the run succeeds or restarts.
 
 Nobody sees a coroutine of the user's own helper being built. It counts only if the statement that
-builds it throws it away, which frees it at once.
+builds it throws it away, which frees it at once, or if it is taken for its result.
 """
 
 from __future__ import annotations
@@ -98,19 +98,17 @@ class ForgottenAwaits:
         """Judge all that is left when the workflow's function has succeeded."""
         found = self._first(one for one in self._waiting() if _is_needed(one, error_count))
         if found is None and inspect.iscoroutine(result):
-            code = result.cr_code
-            return self.find_among([result]) or Mismatch(
-                f"the workflow returns {result.__name__}(…) without `await`. That function is at "
-                f"{code.co_filename}:{code.co_firstlineno}. Add `await` to its call"
-            )
+            return self._find(result) or _misuse("the workflow returns", result)
         return found
 
     def find_among(self, values: Iterable[object]) -> Mismatch | None:
         """Judge the arguments of a step, which can't await anything for the workflow."""
-        ids = {id(one) for one in values if inspect.iscoroutine(one)}
-        return (
-            self._first(one for one in self._waiting() if id(one.coroutine) in ids) if ids else None
-        )
+        for coroutine in filter(inspect.iscoroutine, values):
+            if (found := self._find(coroutine)) is not None:
+                return found
+            if _uses_flow(coroutine):
+                return _misuse("a step gets", coroutine)
+        return None
 
     def find_cause(self, error: BaseException) -> Mismatch | None:
         """Judge an error, which may come from using a coroutine as if it were its result."""
@@ -125,6 +123,9 @@ class ForgottenAwaits:
 
     def _waiting(self) -> list[_Built]:
         return [one for one in (*self._kept, *self._new) if one.is_waiting]
+
+    def _find(self, coroutine: object) -> Mismatch | None:
+        return self._first(one for one in self._waiting() if one.coroutine is coroutine)
 
     @staticmethod
     def _first(built: Iterable[_Built]) -> Mismatch | None:
@@ -141,7 +142,11 @@ def watch_dropped_coroutines() -> None:
     def on_dropped(coroutine: Any) -> None:
         if (watcher := watchers.get(get_ident())) is not None:
             watcher.add_dropped(coroutine, sys._getframe(1))
-        warn(coroutine)
+        if coroutine.cr_origin is not None:  # a debug mode, in which Python adds a traceback
+            warn(coroutine)
+        else:  # Python's function would name this one as the place
+            text = f"coroutine '{coroutine.__qualname__}' was never awaited"
+            warnings.warn(text, RuntimeWarning, stacklevel=2, source=coroutine)
 
     vars(warnings)["_warn_unawaited_coroutine"] = on_dropped
 
@@ -151,6 +156,19 @@ def _mismatch(name: str, code: CodeType, line: int) -> Mismatch:
         f"{name}(…) at {code.co_filename}:{line} is never awaited, so it would be skipped. Add "
         "`await`. If the code has built it and no longer needs it, call its close()"
     )
+
+
+def _misuse(action: str, coroutine: Any) -> Mismatch:
+    code = coroutine.cr_code
+    return Mismatch(
+        f"{action} {coroutine.__name__}(…) without `await`. That function is at "
+        f"{code.co_filename}:{code.co_firstlineno}. Add `await` to its call"
+    )
+
+
+def _uses_flow(coroutine: Any) -> bool:
+    variables = inspect.getcoroutinelocals(coroutine).values()
+    return any(type(one).__module__ == f"{__package__}.flow" for one in variables)
 
 
 def _is_needed(built: _Built, error_count: int) -> bool:

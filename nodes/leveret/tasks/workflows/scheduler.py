@@ -331,6 +331,8 @@ class BranchScheduler:
 
     def check_awaited(self, call: BoundCall, *, is_last: bool = False) -> None:
         """Pause the run if a step gets a coroutine of `flow`, or would leave one behind."""
+        if not (self._is_in_branch and self.follows_current_rules()):
+            return
         awaits = self._forgotten_awaits
         found = awaits.find_among((*call.args, *call.keywords.values()))
         if found is None and is_last:

@@ -14,10 +14,9 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
+from operator import itemgetter
 from typing import Any, Final, cast
 
-from leveret.tasks.config.call_options import Way
-from leveret.tasks.sending.option_checks import check_options, check_run_options
 from leveret.client import AccessRefused, ClientError, PublishRefused, tracing
 from leveret.client.errors import is_permanent
 from leveret.client.typed_values import ValidationError
@@ -43,6 +42,7 @@ from leveret.task_protocol.results import TaskMeta
 from leveret.task_protocol.revocations import REVOCATION_ID_HEADER
 from leveret.task_protocol.work_reports import RunningWork
 from leveret.tasks import states
+from leveret.tasks.config.call_options import Way
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import UnusableValue
 from leveret.tasks.execution.runner import unstorable_result_error
@@ -51,6 +51,7 @@ from leveret.tasks.protocol import message
 from leveret.tasks.protocol.batch import OutgoingMessage
 from leveret.tasks.sending.labels import inherit_labels
 from leveret.tasks.sending.message_groups import inherit_group
+from leveret.tasks.sending.option_checks import check_options, check_run_options
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
 from leveret.tasks.support.frames import clear_frames
@@ -141,6 +142,8 @@ class StepExecutor:
         that it wrote."""
         self._refused_steps: dict[Step, tuple[int, PublishRefused]] = {}
         """The busy steps that wait for room in a queue, with the time of their next attempt."""
+        self._due_steps: list[tuple[int, Step]] = []
+        """The waits whose time-outs are about to be recorded, with their due times."""
         self._timers: list[tuple[int, str]] = []
         """A heap of due times, each with the ID of its step."""
         functions = filter(self._may_have_begun, self._scheduler.open_steps.values())
@@ -306,6 +309,8 @@ class StepExecutor:
         self._acting_steps[step] = False
         if action == self._run_function:
             self._attempts[step] = self._new_attempt(step)
+        elif action == self._record_timeout and step.begun_record is not None:
+            self._due_steps.append((step.begun_record.due_ms, step))
         start = partial(self.reader.nursery.start_soon, self._run_action, action, step)
         if step.context is None:
             start()
@@ -553,8 +558,12 @@ class StepExecutor:
         record.after = step.closing_record_number
         await self._writer.write(record)
 
-    async def _record_timeout(self, step: Step) -> None:
-        await self._writer.write(self._make_record(StepDone, step))
+    async def _record_timeout(self, _: Step) -> None:
+        """Record all waits that are over. After an outage, the earliest must still end first."""
+        due = sorted(self._due_steps, key=itemgetter(0))
+        self._due_steps = []
+        if due:
+            await self._writer.write(*(self._make_record(StepDone, step) for _, step in due))
 
     async def _stop_work(self, step: Step) -> None:
         if step.begun_record is not None:

@@ -74,7 +74,8 @@ class RetryPlan:
         if failure.has_cleaned_up and self._after_clean_up == "skip":
             raise RetrySkipped(HAS_CLEANED_UP, CLEAN_UP_REMEDY)
         sent = self._begin(queue, history)
-        if cancel_id or not failure.has_cleaned_up:
+        needs_new_child = failure.cause.state == "cancelled"  # it would only end as before
+        if cancel_id or not (failure.has_cleaned_up or needs_new_child):
             sent.append(_reopen(history, cancel_id))
         steps = failure.steps
         if cancel_id and not failure.has_cleaned_up:  # the others go on where they were stopped

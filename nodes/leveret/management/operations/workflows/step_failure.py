@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+import re
+from typing import Final, NamedTuple
 
 from leveret.task_protocol.histories import run_states
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import StepClosed, StepError, StepFailed
 from leveret.task_protocol.histories.timeline import Event, timeline
+
+_CANCELLED_ALONE: Final = re.compile(r"\(step (.+?)\) was cancelled")
 
 
 class StepFailure(NamedTuple):
@@ -31,6 +34,8 @@ def find_step_failure(history: History) -> StepFailure | None:
     cancelled = {
         one.step_id for one in ended if one.is_cancelled or by_id[one.step_id].state == "cancelled"
     }
+    # If `StepCancelled` has ended the run, the step that it names has failed.
+    cancelled -= set(_CANCELLED_ALONE.findall(end.error + end.stack))
     last = next((one for one in reversed(ended) if one.step_id not in cancelled), None)
     if last is None:
         return None
