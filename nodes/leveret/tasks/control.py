@@ -19,13 +19,13 @@ from leveret.client import NotFound
 from leveret.client.lowlevel import next_within
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
-from leveret.task_protocol.ids import id_text
+from leveret.task_protocol.ids import id_text, is_own_id
 from leveret.task_protocol.keys import spellings
 from leveret.task_protocol.lifetimes import KEEP_HEADER, keep_header
 from leveret.task_protocol.locks import KEY_HEADER
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
-from leveret.task_protocol.revocations import STORED
+from leveret.task_protocol.revocations import STORED, stamp_keys
 from leveret.tasks import states
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError, TaskRevokedError
 from leveret.tasks.protocol import serialization
@@ -256,6 +256,7 @@ class Control:
                     start, len(ids), "calls are known to be revoked", "Revoke them all again"
                 )
                 raise
+            self.app._sender.cancels.add(id_ for id_ in part if not is_own_id(str(id_)))
             arguments[STORED] = revocation.is_stored
             unreleased += revocation.unreleased
         options = _with_remaining_time(options, deadline)
@@ -314,6 +315,7 @@ class Control:
         revoke = partial(revocations.revoke, stamps=stamps, signal=signal)
         deadline = self.app._transports.start_deadline(options.get("timeout"), min_s=REQUEST_MIN_S)
         revocation = deadline.run(partial(self.app._transports.blocking.run_operation, revoke))
+        self.app._sender.cancels.add(stamp_keys(stamps))
         arguments[STORED] = revocation.is_stored
         options = _with_remaining_time(options, deadline)
         replies = self.broadcast(

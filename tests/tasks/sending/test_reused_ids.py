@@ -209,6 +209,7 @@ def test_the_id_of_a_revoked_call_is_refused(bill):
         bill.apply_async((20,), task_id="invoice")
 
 
+@pytest.mark.usefixtures("_overtaking_cancels")
 def test_a_cancel_that_overtakes_its_call_still_counts(bill):
     bill.app.control.revoke("invoice")
 

@@ -85,6 +85,7 @@ def test_a_unique_key_is_free_when_revoke_returns(erase, other, countdown, by_st
         other.control.revoke_by_stamped_headers({"customer": [*range(1100), "hare"]})
     else:
         other.control.revoke(first.id)
+    signature.stamp(customer="fox")
     second = signature.delay()
     other.control.revoke(first.id)
 
@@ -378,6 +379,7 @@ async def test_a_later_task_counts_from_the_time_of_its_call(
     assert (["first"] if is_revoked else ["first", "last"]) == ran[:2]
 
 
+@pytest.mark.usefixtures("_overtaking_cancels")
 async def test_many_revocations_cost_a_starting_worker_and_other_calls_little(
     app, erase, leveret_broker, autojump_clock, monkeypatch
 ):
@@ -440,6 +442,7 @@ async def test_requests_need_valid_stamps_and_permissions(autojump_clock):
                 await send(request, revocations.Revoked)
 
 
+@pytest.mark.usefixtures("_overtaking_cancels")
 async def test_a_revocation_outlasts_its_place_in_the_workers_list(
     app, leveret_broker, autojump_clock, monkeypatch
 ):

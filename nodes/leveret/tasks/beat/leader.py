@@ -61,9 +61,10 @@ from leveret.tasks.schedules import (
 from leveret.tasks.sending import unique
 from leveret.tasks.sending.destinations import Capture
 from leveret.tasks.sending.duplicates import Contender
+from leveret.tasks.sending.earlier_cancels import revocable_keys
 from leveret.tasks.sending.message_builder import after_publish_notifier, sent_events
 from leveret.tasks.sending.option_checks import REPLACES_HEADER, RUN_ID_HEADER, is_workflow
-from leveret.tasks.sending.own_ids import CallStart, numbers_in
+from leveret.tasks.sending.own_ids import CallStart, note_call_time, numbers_in
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
 from leveret.tasks.support.async_bridge import run_in_thread
@@ -762,6 +763,10 @@ class Beat:
             await self._reuse_run_id(transport, entry, call)
         if own_id:  # All schedulers give a tick the same number.
             call.options[CALL_NUMBER_HEADER] = int(due.timestamp() * 1000) * 1000
+        keys = revocable_keys(self.app, Signature(entry.task, options=dict(entry.options)))
+        if keys:
+            await transport.run_operation(partial(self.app._sender.cancels.check, keys))
+            note_call_time(self.app, call)
         if registered_task := self.app.tasks.find(entry.task):
             call.options.setdefault("ignore_result", registered_task.ignores_result(self.app.conf))
         if self.app.has_results and self.app._results.reply_to() == RESULT_STREAM:

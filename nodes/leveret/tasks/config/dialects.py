@@ -42,6 +42,7 @@ class Dialect:
     checks_only_own_time_limits: bool
     ignores_expires_by_name: bool
     reuses_generated_ids: bool
+    discards_calls_after_cancel: bool
     backs_off_whole_seconds: bool
     countdown_overrides_eta: bool
     retry_limit_stops_autoretry: bool

@@ -13,6 +13,7 @@ from __future__ import annotations
 import threading
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol.names import RESULT_STREAM
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.batch import OutgoingMessage
     from leveret.tasks.protocol.message import Request
 
+    from .earlier_cancels import Keys
     from .plan import Plan
     from .signature import Signature
 
@@ -144,6 +146,9 @@ class Destination(StateDestination):
 
     def send(self, app: App, plan: Plan) -> Any:
         """Take a planned call, and return its result object."""
+        if keys := plan.revocable_keys(app):
+            with self.waiting_for_answer(plan.batch, plan.result):
+                self.check_cancels(app, keys)
         if (key := plan.complete(app)) is not None:
             self.flush()
             order = app._sender.order
@@ -155,6 +160,10 @@ class Destination(StateDestination):
 
     async def send_async(self, app: App, plan: Plan) -> Any:
         """Like `send`, for trio and asyncio."""
+        if keys := plan.revocable_keys(app):
+            async with self.awaiting_answer(plan.batch, plan.result):
+                check = partial(app._sender.cancels.check, keys)
+                await app._transports.for_loop().run_operation_async(check)
         if (key := plan.complete(app)) is not None:
             await self.flush_async()
             order = app._sender.order
@@ -163,6 +172,10 @@ class Destination(StateDestination):
                 return await unique.send_unique_async(app, plan.batch, key, plan.result)
         await self.submit_async(app, plan.batch, plan.result)
         return plan.result
+
+    def check_cancels(self, app: App, keys: Keys) -> None:
+        """Raise ValueError if one of a new call's IDs or stamps is revoked."""
+        app._transports.for_thread().run_operation(partial(app._sender.cancels.check, keys))
 
     def waiting_for_answer(
         self, batch: OutgoingBatch, result: object
@@ -220,6 +233,9 @@ class OtherBroker(Destination):
     def __init__(self, urls: list[str]) -> None:
         self._urls = urls
 
+    def check_cancels(self, app: App, keys: Keys) -> None:
+        pass  # the app's cancels don't reach that broker
+
     def submit(self, app: App, batch: OutgoingBatch, result: object) -> None:
         with transport_to(app, self._urls) as transport:
             app._sender.publish(batch, transport)
@@ -261,6 +277,9 @@ class Collector(Destination):
 
     def labels(self) -> Labels:
         return {}  # the owner of the batch has added them
+
+    def check_cancels(self, app: App, keys: Keys) -> None:
+        pass  # it must not contact the broker
 
     def send(self, app: App, plan: Plan) -> Any:
         self.on_planned(plan)

@@ -27,6 +27,7 @@ from .canvas import (
 )
 from .checks import check_call
 from .destinations import destination_for
+from .earlier_cancels import revocable_keys
 from .labels import LABELS_OPTION, own_labels
 from .option_checks import check_options
 from .own_ids import note_call_time, number_calls
@@ -89,6 +90,9 @@ def send_lazy_chord(
         given = chord(chunk, body, app=app, **others)
         check_options(app, given)
         check_call(app, given)
+        # A cancel that comes while the header is generated applies to this call.
+        if not header.results and (keys := revocable_keys(app, given)):
+            destination.check_cancels(app, keys)
         header.results += [require_result(freeze(one, app, reply_to)) for one in chunk]
         part = chord(chunk, body, kwargs={"group_id": id_}, app=app)
         batch = OutgoingBatch()

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from leveret.extensions.revocations import LookedUp, LookUp
 from leveret.task_protocol import clock, states
 from leveret.task_protocol.ids import is_generated_id, is_own_id
 from leveret.task_protocol.lifetimes import NO_END_HEADER, keep_header
@@ -28,7 +27,7 @@ from leveret.task_protocol.results import (
     TIMESTAMP_HEADER,
     TaskMeta,
 )
-from leveret.task_protocol.revocations import REUSE_AFTER_S
+from leveret.task_protocol.revocations import applies
 from leveret.tasks.config import dialects
 from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.protocol.message import CALLED_AT_HEADER
@@ -36,7 +35,7 @@ from leveret.tasks.results.cache import state_message
 from leveret.tasks.results.direct_reply import result_store_wait_s, was_called_recently
 from leveret.tasks.results.store import await_earlier_results
 from leveret.tasks.support.async_bridge import await_future
-from leveret.tasks.transport.revocations import split_keys
+from leveret.tasks.transport.revocations import look_up
 
 from .canvas import chain, chord, group, leaf_tasks
 from .signature import as_list, signature
@@ -59,7 +58,7 @@ def number_calls(app: App, call: Signature) -> dict[str, int]:
     """
     numbers: dict[str, int] = {}
     number = 0
-    for task in _tasks_with_callbacks(app, call):
+    for task in tasks_with_callbacks(app, call):
         options = task.options
         id_ = options.get("task_id")
         if not isinstance(id_, str) or task.task in app.workflows:
@@ -86,7 +85,7 @@ def note_call_time(app: App, call: Signature, called_s: int | None = None) -> No
 
     A worker builds the messages of later steps, perhaps days after a stamp or an ID was revoked.
     """
-    for task in _tasks_with_callbacks(app, call):
+    for task in tasks_with_callbacks(app, call):
         if task.options.get("stamped_headers") or (task.id and not is_generated_id(str(task.id))):
             task.options.setdefault(CALLED_AT_HEADER, called_s or int(clock.now().timestamp()))
 
@@ -98,7 +97,7 @@ def _next_number() -> int:
     return number
 
 
-def _tasks_with_callbacks(app: App, call: Signature) -> Iterator[Signature]:
+def tasks_with_callbacks(app: App, call: Signature) -> Iterator[Signature]:
     """Yield the plain tasks of a signature, and private copies of callbacks with IDs or stamps."""
     for name in "link", "link_error":
         links = [signature(one, app=app) for one in as_list(call.options.get(name))]
@@ -106,10 +105,10 @@ def _tasks_with_callbacks(app: App, call: Signature) -> Iterator[Signature]:
         if any(task.id or task.options.get("stamped_headers") for task in tasks):
             call.options[name] = links = deepcopy(links)
             for link in links:
-                yield from _tasks_with_callbacks(app, link)
+                yield from tasks_with_callbacks(app, link)
     if isinstance(call, chain | group | chord):
         for member in (*call.tasks, call.body) if isinstance(call, chord) else call.tasks:
-            yield from _tasks_with_callbacks(app, member)
+            yield from tasks_with_callbacks(app, member)
     else:
         yield call
 
@@ -250,13 +249,8 @@ def _reported_s(headers: Mapping[str, object]) -> float:
 async def _find_revoked(channel: OperationChannel, ids: Iterable[str]) -> set[str]:
     """Return the IDs whose new calls a worker would discard."""
     now_s = clock.now().timestamp()
-    revoked = set()
-    for part in split_keys(channel, list(ids)):
-        reply = await channel.request(LookUp(part), LookedUp)
-        for id_, revoked_s in zip(part, reply.times, strict=True):
-            if revoked_s and (is_generated_id(id_) or now_s <= revoked_s + REUSE_AFTER_S):
-                revoked.add(id_)
-    return revoked
+    times = await look_up(channel, ids)
+    return {id_ for id_, revoked_s in times.items() if applies(id_, revoked_s, now_s)}
 
 
 def _refuse_unless_free(id_: str, number: int, earlier: _Earlier, *, is_revoked: bool) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import is_generated_id
@@ -11,11 +11,14 @@ from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.protocol.message import CALLED_AT_HEADER
 
 from . import unique
+from .earlier_cancels import Keys, revocable_keys
 
 if TYPE_CHECKING:
     from leveret.tasks import App
 
     from .signature import Signature
+
+_MARKING_OPTIONS: Final = frozenset({"stamped_headers", "link", "link_error"})
 
 
 @dataclass(slots=True)
@@ -39,6 +42,11 @@ class Plan:
         if self.result is None or not unique.may_have_key(app, self.call):
             return None
         return unique.key_to_acquire(app, self.batch, self.call)
+
+    def revocable_keys(self, app: App) -> Keys:
+        """Return the IDs and stamps that may have been revoked before this call was made."""
+        is_plain = not self.may_have_own_id and _MARKING_OPTIONS.isdisjoint(self.call.options)
+        return {} if is_plain else revocable_keys(app, self.call)
 
     def add_call_times(self, *, is_in_outbox: bool) -> None:
         """Timestamp the calls whose IDs may be reused, so workers know if a revocation applies."""

@@ -13,6 +13,7 @@ from .call_order import CallOrder
 from .call_planner import plan_call
 from .defaults import CallDefaults, call_defaults
 from .destinations import OutboxRow, destination_for
+from .earlier_cancels import EarlierCancels
 from .lazy_chord import send_lazy_chord
 from .maps import MAP_TASKS, with_options_of_its_task
 from .message_builder import (
@@ -41,6 +42,7 @@ class Sender:
 
     def __init__(self, app: App) -> None:
         self._app = app
+        self.cancels = EarlierCancels()
         self.order = CallOrder(app)
         self.defaults: dict[str | None, CallDefaults] = {}
         """By the task's name, or None for all unknown tasks. Use `call_defaults`."""

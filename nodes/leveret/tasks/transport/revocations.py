@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -83,6 +83,16 @@ def _split_stamps(stamps: Mapping[str, object], bytes_max: int) -> Iterator[dict
             yield from _split_stamps({name: values[1::2]}, bytes_max)
         else:
             yield {str(name): values}
+
+
+async def look_up(channel: OperationChannel, keys: Iterable[str]) -> dict[str, int]:
+    """Return when the revoked ones among these keys were revoked, as far as the broker knows."""
+    times: dict[str, int] = {}
+    if channel.capabilities.is_leveret:
+        for part in split_keys(channel, sorted(filter(is_valid_id, keys))):
+            reply = await channel.request(revocations.LookUp(part), revocations.LookedUp)
+            times.update(zip(part, reply.times, strict=True))
+    return {key: time_s for key, time_s in times.items() if time_s}
 
 
 async def release(channel: OperationChannel, keys: Sequence[str]) -> None:

@@ -156,9 +156,11 @@ class RevocationStore:
         mark: dict[str, Any] = {FILTER_VALUE_HEADER: STORED}
         if signal:
             mark[SIGNAL_HEADER] = signal
-        messages = [(Properties(headers=mark), id_.encode()) for id_ in ids]
+        now_s = self._context.services.now_ms() // 1000
+        messages = [(Properties(headers=mark, timestamp=now_s), id_.encode()) for id_ in ids]
         if stamps:
-            messages.append((Properties(headers={**mark, STAMPS_HEADER: json.dumps(stamps)}), b""))
+            headers = {**mark, STAMPS_HEADER: json.dumps(stamps)}
+            messages.append((Properties(headers=headers, timestamp=now_s), b""))
         await self._append(REVOCATION_STREAM, messages)
 
     async def end_of_announcements(self) -> int:

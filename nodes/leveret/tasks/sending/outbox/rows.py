@@ -43,6 +43,7 @@ from leveret.tasks.protocol.batch import (
 )
 from leveret.tasks.protocol.times import check_time
 from leveret.tasks.sending.destinations import OutboxRow, destination_for
+from leveret.tasks.sending.earlier_cancels import revocable_keys
 from leveret.tasks.sending.labels import inherit_labels
 from leveret.tasks.sending.message_builder import send_after_publish
 from leveret.tasks.sending.option_checks import check_options
@@ -236,6 +237,7 @@ def serialize_call(
     result = freeze(call, app, None)
     if result is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
+    app._sender.cancels.check_own(revocable_keys(app, call))
     row = OutboxRow(app, is_draft=True)
     try:
         batch, key = _build(app, call, row)

@@ -28,6 +28,7 @@ from leveret.tasks.protocol.batch import (
 )
 from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.sending.call_order import CommittedCall, sending_outbox
+from leveret.tasks.sending.earlier_cancels import check_committed
 from leveret.tasks.sending.message_groups import GROUP_HEADER
 from leveret.tasks.sending.own_ids import numbers_in
 from leveret.tasks.sending.unique import send_unique
@@ -461,6 +462,7 @@ def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     batch.is_announced = True
     batch.is_committed = True
     batch.own_ids = numbers_in(batch)
+    check_committed(app, batch)
     if any(one.properties.reply_to == RESULT_STREAM for one in batch.messages):
         reply_to = app._results.reply_to()
         if reply_to and reply_to != RESULT_STREAM:

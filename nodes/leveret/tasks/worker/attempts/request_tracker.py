@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
@@ -11,9 +10,10 @@ from typing import Any, Final
 
 import trio
 
-from leveret.task_protocol.revocations import revocation_id, stamp_keys
+from leveret.task_protocol import clock
+from leveret.task_protocol.revocations import applies, revocation_id, stamp_keys
 from leveret.task_protocol.work_reports import HANGING_TASK, RunningWork, WorkReport
-from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.message import CALLED_AT_HEADER, Request
 from leveret.tasks.sending.signature import as_list
 from leveret.tasks.stamps import are_revoked
 
@@ -40,8 +40,8 @@ class RequestTracker:
         """By task ID, oldest first. Retries, and calls with a chosen ID, can share an ID."""
         self._added: trio.Event | None = None
         self.revoked: OrderedDict[str, float] = OrderedDict()
-        self.revoked_stamps: OrderedDict[str, None] = OrderedDict()
-        """The keys of the revoked stamps."""
+        self.revoked_stamps: OrderedDict[str, float] = OrderedDict()
+        """When each stamp was revoked, by its key."""
         self._terminated_stamps: deque[Mapping[str, Any]] = deque(maxlen=TERMINATED_MAX)
         """For the reply to a broadcast, which comes after the announcement has ended the tasks."""
         self.on_evicted: Callable[[str], None] = lambda _: None
@@ -107,12 +107,17 @@ class RequestTracker:
         return next((one for one in self._attempts.get(id_, ()) if not one.claim.has_stopped), None)
 
     def revoke(
-        self, ids: Iterable[str], *, terminate: bool = False, signum: int = signal.SIGTERM
+        self,
+        ids: Iterable[str],
+        *,
+        terminate: bool = False,
+        signum: int = signal.SIGTERM,
+        revoked_s: float | None = None,
     ) -> list[Attempt]:
         """Revoke tasks by ID, and return their attempts. `terminate` stops those that run."""
         matching: list[Attempt] = []
         for id_ in ids:
-            self.revoked[id_] = time.time()
+            self.revoked[id_] = revoked_s or clock.now().timestamp()
             self.revoked.move_to_end(id_)
             matching += self._attempts.get(id_, ())
         for attempt in matching:
@@ -122,13 +127,18 @@ class RequestTracker:
         return matching
 
     def revoke_stamped(
-        self, stamps: Mapping[str, Any], *, terminate: bool = False, signum: int = signal.SIGTERM
+        self,
+        stamps: Mapping[str, Any],
+        *,
+        terminate: bool = False,
+        signum: int = signal.SIGTERM,
+        revoked_s: float | None = None,
     ) -> list[Attempt]:
         """Like `revoke`, for the tasks that have any of these stamps."""
         wanted = {name: as_list(value) for name, value in stamps.items()}
         known = self.revoked_stamps
         for key in stamp_keys(wanted):
-            known[key] = None
+            known[key] = revoked_s or clock.now().timestamp()
             known.move_to_end(key)
         while len(known) > REVOKED_IDS_MAX:
             self.on_evicted(known.popitem(last=False)[0])
@@ -149,7 +159,13 @@ class RequestTracker:
 
     def is_revoked(self, request: Request) -> bool:
         """Return whether a task is revoked, by its ID or by a stamp."""
-        return revocation_id(request.id, request.headers) in self.revoked or (
-            bool(self.revoked_stamps and request.stamps)
-            and not self.revoked_stamps.keys().isdisjoint(stamp_keys(request.stamps))
-        )
+        id_revoked_s = self.revoked.get(revocation_id(request.id, request.headers), 0)
+        stamp_revoked_s = 0.0
+        if self.revoked_stamps and request.stamps:
+            times = (self.revoked_stamps.get(key, 0) for key in stamp_keys(request.stamps))
+            stamp_revoked_s = max(times, default=0)
+        if not (id_revoked_s or stamp_revoked_s):
+            return False
+        written = (request.properties.get("application_headers") or {}).get(CALLED_AT_HEADER)
+        called_s = written if isinstance(written, int) else 0
+        return applies(request.id, id_revoked_s, called_s) or applies("", stamp_revoked_s, called_s)

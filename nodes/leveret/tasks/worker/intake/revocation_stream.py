@@ -105,17 +105,18 @@ def apply(worker: WorkerState, message: Message) -> list[trio.Event]:
     termination: dict[str, Any] = (
         {"terminate": True, "signum": parse_signal(signal)} if signal else {}
     )
+    revoked_s = message.properties.timestamp
     attempts = []
     try:
         if SUSPECTS_HEADER in headers:
             registry.crash_counts.apply_report(json.loads(str(headers[SUSPECTS_HEADER])))
         elif headers.get(STAMPS_HEADER):
             stamps = stamps_of(json.loads(str(headers[STAMPS_HEADER])))
-            attempts = registry.revoke_stamped(stamps, **termination)
+            attempts = registry.revoke_stamped(stamps, **termination, revoked_s=revoked_s)
             worker.revocations.on_announced([], stamps, signal, is_stored=_is_stored(message))
         else:
             ids = [message.body.decode()]
-            attempts = registry.revoke(ids, **termination)
+            attempts = registry.revoke(ids, **termination, revoked_s=revoked_s)
             worker.revocations.on_announced(ids, {}, signal, is_stored=_is_stored(message))
     except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
         log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)

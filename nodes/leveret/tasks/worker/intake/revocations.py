@@ -20,13 +20,13 @@ import trio
 from leveret.client import ClientError, Message
 from leveret.extensions import revocations
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import is_generated_id, timestamp_of
-from leveret.task_protocol.revocations import REUSE_AFTER_S, revocation_id, stamp_keys
+from leveret.task_protocol.ids import timestamp_of
+from leveret.task_protocol.revocations import applies, revocation_id, stamp_keys
 from leveret.tasks import states
 from leveret.tasks.protocol.message import CALLED_AT_HEADER, Request
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.transport.async_transport import AsyncTransport
-from leveret.tasks.transport.revocations import is_valid_id, release, revoke, split_keys
+from leveret.tasks.transport.revocations import is_valid_id, look_up, release, revoke, split_keys
 from leveret.tasks.worker.attempts.attempt import Attempt
 from leveret.tasks.worker.attempts.batched_lookup import (
     BatchedLookup,
@@ -112,21 +112,13 @@ class StoredRevocations:
             raise RequeueMessage
         id_revoked_s, *stamps_revoked_s = times
         called_s = _call_time(request, delivery)
-        if id_revoked_s and (
-            is_generated_id(request.id) or (called_s or 0) <= id_revoked_s + REUSE_AFTER_S
-        ):
+        if applies(request.id, id_revoked_s, called_s or 0):
             return True
-        called_s = called_s or clock.now().timestamp()
-        return any(called_s <= time_s + REUSE_AFTER_S for time_s in stamps_revoked_s if time_s)
+        return applies("", max(stamps_revoked_s, default=0), called_s or clock.now().timestamp())
 
     async def _read_times(self, calls: set[tuple[str, ...]]) -> dict[tuple[str, ...], list[int]]:
-        keys = sorted({key for call in calls for key in call if is_valid_id(key)})
-        times: dict[str, int] = {}
         with lookup_channel(self._transport) as opened:
-            channel = OperationChannel(opened)
-            for part in split_keys(channel, keys):
-                reply = await channel.request(revocations.LookUp(part), revocations.LookedUp)
-                times.update(zip(part, reply.times, strict=True))
+            times = await look_up(OperationChannel(opened), set().union(*calls))
         return {call: [times.get(key, 0) for key in call] for call in calls}
 
     # The filter

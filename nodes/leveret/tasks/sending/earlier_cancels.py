@@ -1,0 +1,120 @@
+"""Refuses a call that has a revoked ID or stamp, because a worker would discard it.
+
+A cancel is kept for the calls that may still be on their way, and a worker can't tell those from
+later ones. So the sender asks first. Calls without an ID or a stamp of the program's don't.
+
+Spec: docs/reference/task-cancels.md, "Revoked IDs and stamps".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from leveret.client import AccessRefused
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import is_generated_id, is_own_id
+from leveret.task_protocol.results import CALL_NUMBER_HEADER
+from leveret.task_protocol.revocations import STAMPS_HEADER, applies, stamp_keys
+from leveret.tasks.config import dialects
+from leveret.tasks.protocol.message import CALLED_AT_HEADER
+from leveret.tasks.support.lru_cache import LRUCache
+from leveret.tasks.transport.revocations import look_up
+
+from .own_ids import tasks_with_callbacks
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
+    from leveret.tasks.protocol.batch import OutgoingBatch
+    from leveret.tasks.protocol.operations import OperationChannel
+
+    from .signature import Signature
+
+REMEMBERED_KEYS_MAX: Final = 10_000
+CLOCK_MARGIN_S: Final = 600
+"""A sender refuses a key for this much longer than workers discard its calls."""
+
+type Keys = Mapping[str, str]
+"""What to call each key in an error, by the key."""
+
+
+class EarlierCancels:
+    """Checks the new calls of one app. It knows this process's own cancels without asking."""
+
+    def __init__(self) -> None:
+        self._own = LRUCache(REMEMBERED_KEYS_MAX)
+
+    def add(self, keys: Iterable[str]) -> None:
+        """Remember what this process has just revoked."""
+        self._own.update(dict.fromkeys(keys, clock.now().timestamp()))
+
+    def check_own(self, keys: Keys) -> None:
+        """Raise ValueError if this process has revoked one of these keys."""
+        _refuse_revoked(keys, {key: self._own.get(key, 0) for key in keys})
+
+    async def check(self, keys: Keys, channel: OperationChannel) -> None:
+        """Raise ValueError if anybody has revoked one of these keys."""
+        self.check_own(keys)
+        _refuse_revoked(keys, await _revocation_times(keys, channel))
+
+
+def revocable_keys(app: App, call: Signature) -> Keys:
+    """Return the IDs and stamps of a call's tasks that may have been revoked before the call."""
+    if dialects.current.discards_calls_after_cancel:
+        return {}
+    keys: dict[str, str] = {}
+    for task in tasks_with_callbacks(app, call):
+        options = task.options
+        id_ = options.get("task_id")
+        # With `freeze`, the program has made this very call before it could revoke it.
+        is_chosen = isinstance(id_, str) and not is_own_id(id_) and task.task not in app.workflows
+        stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
+        if is_chosen or stamps:
+            keys |= _keys_of(id_ if is_chosen else None, stamps)
+    return keys
+
+
+def check_committed(app: App, batch: OutgoingBatch) -> None:
+    """Raise ValueError if an outbox's call was made after its cancel.
+
+    Clocks decide only whether it is reported as an error, or as revoked. It runs in neither case.
+    """
+    keys: dict[str, str] = {}
+    called_s = 0
+    for outgoing in () if dialects.current.discards_calls_after_cancel else batch.messages:
+        headers: Mapping[str, Any] = outgoing.properties.headers or {}
+        if CALLED_AT_HEADER in headers:
+            called_s = headers[CALLED_AT_HEADER]
+            is_chosen = CALL_NUMBER_HEADER in headers or not is_generated_id(headers["id"])
+            keys |= _keys_of(headers["id"] if is_chosen else None, headers.get(STAMPS_HEADER) or {})
+    if keys:
+        times = app._transports.for_thread().run_operation(partial(_revocation_times, keys))
+        if all(called_s > revoked_s for revoked_s in times.values()):
+            _refuse_revoked(keys, times, called_s)
+
+
+def _keys_of(id_: str | None, stamps: Mapping[str, object]) -> dict[str, str]:
+    keys = {} if id_ is None else {id_: f"the task ID {id_}"}
+    for name, values in stamps.items():
+        keys |= dict.fromkeys(stamp_keys({name: values}), f"this value of the stamp {name}")
+    return keys
+
+
+async def _revocation_times(keys: Keys, channel: OperationChannel) -> dict[str, int]:
+    with suppress(AccessRefused):  # a caller needs no permission to read cancels
+        times = await look_up(channel, keys)
+        channel.is_reusable = True
+        return times
+    return {}
+
+
+def _refuse_revoked(keys: Keys, times: Mapping[str, float], called_s: float = 0) -> None:
+    called_s = called_s or clock.now().timestamp()
+    for key, revoked_s in times.items():
+        if applies(key, revoked_s, called_s - CLOCK_MARGIN_S):
+            raise ValueError(
+                f"{keys[key]} was revoked, so a new call with it would be discarded too. Give the "
+                "call another one"
+            )
