@@ -25,7 +25,9 @@ from tests.tasks.clocks import at_real_speed
 
 DELAY_S = 40
 WORK_S = 5
-FIRST, LAST, EVERY = "first", "last", "every"
+FIRST = "first"
+LAST = "last"
+EVERY = "every"
 ONLY = f"{FIRST}+{LAST}"
 """The position of a task that is all of its call."""
 
@@ -164,6 +166,7 @@ ALWAYS_REFUSED = {
     "countdwn": {"countdwn": 5},
     "run_at": {"run_at": 5},
     "lone routing_key": {"routing_key": "gpu"},
+    "eta with countdown": {"eta": "2000-01-01T00:00Z", "countdown": 1},
     "lone unique_for": {"unique_for": 5},
 }
 CONTROL = "control"
@@ -225,7 +228,9 @@ class Farm:
             action = self.actions.pop(tag, None)
             return await self.work(tag) if action is None else action(task)
 
-        self.other, self.note, self.act = other, note, act
+        self.other = other
+        self.note = note
+        self.act = act
 
     def define(self, name, **options):
         async def probe(*args):
@@ -262,7 +267,8 @@ class Farm:
 
     def _on_revoked(self, request, **_):
         seen = self.find([request.args, request.kwargs])[1]
-        seen.request, seen.is_revoked = request, True
+        seen.request = request
+        seen.is_revoked = True
 
     def watch(self):
         """Return a block in which the messages are recorded."""
@@ -388,6 +394,8 @@ def _problem(way, cell):
 def _shows(way, name, cell, seen):
     if name in way.shows:
         return way.shows[name](cell, seen)
-    if seen.request is None or (seen.started_s is None and name != "expires"):
+    if seen.request is None:
+        return False
+    if seen.started_s is None and name not in {"expires", "time_limit", "soft_time_limit"}:
         return False
     return PROBES[name].shows(cell, seen)

@@ -21,6 +21,7 @@ from django.utils import timezone
 
 from leveret import client
 from leveret.client.blocking import connect
+from leveret.task_protocol import clock
 from leveret.task_protocol.enqueued import shown_name_in
 from leveret.task_protocol.failures import FAILURE_HEADER, failed_queue_name
 from leveret.task_protocol.ids import new_id
@@ -31,7 +32,8 @@ from leveret.tasks.exceptions import Reject
 from leveret.tasks.execution import hook_thread
 from leveret.tasks.sending.outbox.starts import search_providers
 from leveret.tasks.worker.intake.django_functions import is_loaded, lacks_function
-from tests.support.waiting import WITHIN_S
+from tests.support.tasks.option_probes import ALWAYS_REFUSED, DELAY_S, PROBES, Farm, Way, observe
+from tests.support.waiting import WITHIN_S, wait_until
 
 settings.configure(
     USE_TZ=True,
@@ -421,3 +423,88 @@ def test_modules_with_tasks_are_found_in_all_installed_apps(app, monkeypatch):
     app.import_modules()
 
     assert ["leveret.tasks.django.worker", "leveret.tasks.django.outbox"] == imported
+
+
+# Django's ways in the matrix of tests/tasks/sending/test_option_matrix.py
+
+farms = []
+
+
+def committed(send):
+    def in_transaction(farm, cell):
+        from leveret.tasks.django.models import OutboxCall  # noqa: PLC0415 - when Django is ready
+
+        try:
+            with transaction.atomic():
+                send(farm, cell)
+            wait_until(lambda: not OutboxCall.objects.exists())
+        finally:
+            connections.close_all()
+
+    return in_transaction
+
+
+@task
+def probe(tag):
+    farms[-1].begin(tag)[1].has_finished = True
+
+
+def enqueue_probe(_farm, cell):
+    """Django has only three options, and refuses any other name itself."""
+    chosen = {
+        "queue": {"queue_name": "mails"},
+        "priority": {"priority": 100},
+        "eta": {"run_after": clock.now() + timedelta(seconds=DELAY_S)},
+    }
+    probe.using(**chosen.get(cell.name, {})).enqueue(cell.tag())
+
+
+OUTBOX_WAYS = {
+    "apply_async_on_commit": lambda farm, cell: farm.probe.apply_async_on_commit(
+        (cell.tag(),), **cell.options
+    ),
+    "send_on_commit": lambda farm, cell: outbox.send_on_commit(
+        farm.app, farm.probe.s(cell.tag()).set(**cell.options)
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.unwatched("it tests the senders, and each way takes a second")
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize("name", OUTBOX_WAYS)
+async def test_each_option_applies_or_is_refused_in_the_outbox(
+    name, leveret_worker, autojump_clock
+):
+    # The result of a duplicate tells of it, as the matrix shows for SQLAlchemy.
+    way = Way(committed(OUTBOX_WAYS[name]), absent=frozenset({"raise_on_duplicate"}))
+
+    found = await observe(way, Farm(), leveret_worker, autojump_clock)
+
+    assert {} == found, str(found)
+
+
+@pytest.mark.slow
+@pytest.mark.unwatched("it tests the senders, and each way takes a second")
+@pytest.mark.usefixtures("database")
+@pytest.mark.parametrize(
+    "send", [enqueue_probe, committed(enqueue_probe)], ids=["at once", "on commit"]
+)
+async def test_each_option_of_djangos_tasks_applies(
+    send, leveret_worker, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr("leveret.tasks.django.backend._apps", {})
+    app = task_backends["default"].app
+    own = {name: app.conf[name] for name in ("task_queues", "task_default_queue")}
+    farms[:] = [Farm(app)]
+    app.conf.update(own)
+    shows = {
+        "queue": lambda _, seen: seen.request.delivery_info["queue"] == "mails",
+        "priority": lambda _, seen: seen.request.priority >= 9,
+    }
+    absent = (PROBES.keys() | ALWAYS_REFUSED.keys()) - {"queue", "priority", "eta"}
+
+    way = Way(send, absent=absent, shows=shows)
+    found = await observe(way, farms[0], leveret_worker, autojump_clock)
+
+    assert {} == found, str(found)

@@ -1,6 +1,6 @@
 """An option applies or is refused, however the call is sent: each option in each way.
 
-The ways of Django are in tests/tasks/frameworks/test_django_options.py.
+The ways of Django are in tests/tasks/frameworks/test_django.py.
 """
 
 import inspect
@@ -199,6 +199,7 @@ DEFAULTS = {
     "route": {
         "prepare": route,
         "refused": KEYS | ID | {"ignore_result", "track_called", "router", "origin", "retries"},
+        "absent": frozenset({"eta with countdown"}),
     },
 }
 WITH_DEFAULTS = {
@@ -210,7 +211,7 @@ WITH_DEFAULTS = {
 
 
 def with_defaults(name, shape, **more):
-    if name in {"a map", "a chunk"} and "absent" in more:  # the list of results is its own
+    if name in {"a map", "a chunk"} and more["prepare"] is define:  # the list of results is its own
         more["absent"] |= {"ignore_result"}
     return sent(
         lambda farm, cell, other: shape(farm.app.tasks[cell.name], cell.tag(), other), **more
@@ -388,6 +389,7 @@ WAYS = {
     "retry": in_task(
         lambda farm, cell, task: task.retry(**{"countdown": 1} | cell.options),
         refused=KEYS | ID | {"router", "origin", "retries", "track_called"},
+        absent=frozenset({"eta with countdown"}),  # `eta` wins, and `countdown` is its fallback
     ),
     "retry of a call with the option": Way(
         retry_of_call,
@@ -518,7 +520,7 @@ def test_each_option_applies_or_is_refused_in_an_eager_call(name):
 def test_each_option_of_the_table_has_a_probe():
     from leveret.tasks.config import call_options  # noqa: PLC0415 - so the rest runs on 2.0.0, too
 
-    made_up = {"countdwn", "run_at", "lone routing_key", "lone unique_for"}
+    made_up = {"countdwn", "run_at", "lone routing_key", "lone unique_for", "eta with countdown"}
     elsewhere = {"connection", "producer", "publisher", "immutable"}  # see test_options_reach.py
     plumbing = {
         *("add_to_parent", "chain", "chord", "exchange_type", "group_id", "group_index"),

@@ -59,6 +59,14 @@ def test_immutable_is_no_option_of_a_message(echo):
         messages_of(echo.s().clone(immutable=True))
 
 
+def test_the_headers_of_a_group_add_to_those_of_its_member(echo):
+    member = echo.s().set(headers={"hare": 1, "fox": 1})
+
+    [sent] = messages_of(group([member]).set(headers={"fox": 2}))
+
+    assert (1, 2) == (sent.properties.headers["hare"], sent.properties.headers["fox"])
+
+
 def test_the_body_of_an_empty_chord_waits_for_its_countdown(echo):
     [body] = messages_of(chord([], echo.s()).set(countdown=60))
 

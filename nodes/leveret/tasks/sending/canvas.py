@@ -69,7 +69,7 @@ def split_options(
 
 
 def add_options(step: Signature, options: Mapping[str, Any]) -> Signature:
-    """Add `options` to `step` and return it. Callbacks and labels are added, not replaced."""
+    """Add `options` to `step` and return it. Callbacks, labels and headers add up."""
     for name, value in options.items():
         if name == "link":
             step.extend_list_option(name, value)
@@ -80,9 +80,17 @@ def add_options(step: Signature, options: Mapping[str, Any]) -> Signature:
             continue
         elif name == LABELS_OPTION:
             inherit_labels(step, check_labels(value))
+        elif name == "headers" and _can_merge(step.options.get(name), value):
+            step.options[name] = {**step.options[name], **value}
         else:
             step.options[name] = value
     return step
+
+
+def _can_merge(own: object, more: object) -> bool:
+    """Invalid headers are reported later, and Celery lets those of the whole replace the others."""
+    is_valid = isinstance(own, Mapping) and isinstance(more, Mapping)
+    return is_valid and not dialects.current.accepts_any_option
 
 
 class _CompositeSignature(Signature):

@@ -143,6 +143,8 @@ def check_task_options(app: App, name: str, options: Mapping[str, Any], way: Way
     refuse_options(options, way, name, has_reader=is_overridden or has_router)
     if is_overridden:
         return  # the method may add what the options below need
+    if options.get("countdown") and options.get("eta"):
+        raise TypeError(f"{name}: the options 'countdown' and 'eta' both set its start. Remove one")
     if options.get("unique_key") is None and not (task is not None and task.unique):
         for option in ("unique_for", "raise_on_duplicate"):
             if options.get(option):
