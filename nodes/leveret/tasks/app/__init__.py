@@ -8,7 +8,6 @@ from leveret.tasks.support.current import app_or_default, current_app, disable_t
 
 from .base import (
     INCLUDE_ENV_VARIABLE,
-    MAIN_MODULE_NAMES,
     URL_ENV_VARIABLES,
     App,
     AppPickler,
@@ -16,6 +15,7 @@ from .base import (
     periodic_task,
     shared_task,
 )
+from .discovery import MAIN_MODULE_NAMES
 
 __all__ = [
     "INCLUDE_ENV_VARIABLE",

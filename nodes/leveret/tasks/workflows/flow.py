@@ -45,6 +45,7 @@ from . import calls, messages
 from .conditions import Mutex
 from .context import running_function
 from .errors import Cancelled, Mismatch
+from .handler_names import HandlerNames
 from .misfits import convert_or_pause, keep_plain
 from .nursery import BranchGroup, Nursery
 from .options import NO_OPTIONS, Duration, ErrorClasses, StepOptions, to_seconds
@@ -393,6 +394,7 @@ class Flow(StepCaller):
         super().__init__(workflow, replay, NO_OPTIONS)
         self.id = tenants.unscoped_id(replay.history.tenant, id_)
         self._running_handler_count = 0
+        self._handler_names = HandlerNames()
         seed = f"{replay.history.start.id} {replay.history.restart_count}"
         self._random = Random(seed)  # noqa: S311 - each replay needs the same numbers
 
@@ -746,6 +748,7 @@ class Flow(StepCaller):
         if function is None:
             return partial(self.on_signal, name=name)
         context = self._context_for_handler("on_signal")
+        self._handler_names.add(self._replay, "signal", name or function.__name__, function)
         handler = SignalHandler(partial(self._handle_signal, function), context)
         self._scheduler.add_signal_handler(name or function.__name__, handler)
         return function
@@ -822,6 +825,7 @@ class Flow(StepCaller):
                 "a query must be defined with `def`, not `async def`. A query only reads the "
                 "workflow's variables, and must not wait for anything"
             )
+        self._handler_names.add(self._replay, "query", function.__name__, function)
         self._replay.query_handlers[function.__name__] = (
             function,
             self._context_for_handler("query"),

@@ -133,7 +133,7 @@ class Database:
         if dialect.name not in ("postgresql", *_MYSQL):  # SQLite has one writer at a time
             return row
         with suppress(NotImplementedError):
-            if dialect.detect_autocommit_setting(connection.connection):  # type: ignore[arg-type]  # it passes attributes on
+            if dialect.detect_autocommit_setting(connection.connection):
                 return row
         table = self.definition
         delete = table.delete().where(table.c.id == row.id)

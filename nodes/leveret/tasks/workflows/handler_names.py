@@ -1,0 +1,34 @@
+"""Keeps a run's second handler with one name from replacing the first."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from .errors import Mismatch
+from .stored.histories import has_current_rules
+
+if TYPE_CHECKING:
+    from .replay import Replay
+
+
+class HandlerNames:
+    """The code of a run's handlers. A loop may run the same `def` again."""
+
+    def __init__(self) -> None:
+        self._code: dict[tuple[str, str], object] = {}
+
+    def add(self, replay: Replay, kind: str, name: str, function: Callable[..., object]) -> None:
+        """Record a handler. If other code has its name, pause the run."""
+        plain = inspect.unwrap(function.func if isinstance(function, partial) else function)
+        code = getattr(plain, "__code__", type(plain))
+        if self._code.setdefault((kind, name), code) is code:
+            return
+        assert replay.history.start is not None
+        if has_current_rules(replay.history.start) and replay.follows_current_rules():
+            replay.scheduler.pause_error = replay.scheduler.pause_error or Mismatch(
+                f"two functions handle the {kind} {name}, but only one of them could be called. "
+                "Rename one, or merge them"
+            )
