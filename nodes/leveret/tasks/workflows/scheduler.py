@@ -559,9 +559,9 @@ class BranchScheduler:
                 self._suspend(branch, awaited)
             finally:
                 self.current_branch = None
-            error = self.pause_error or self._forgotten_awaits.find_at_wait(len(self._errors))
-            if error is not None:
-                raise error
+            reason = self.pause_error or self._forgotten_awaits.find_at_wait(len(self._errors))
+            if reason is not None:
+                raise reason
 
     def _run_until_wait(self, branch: Branch, result: Outcome[Any]) -> object:
         thread_id = get_ident()
