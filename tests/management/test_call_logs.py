@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from base64 import b64decode, b64encode
 
 import msgspec
@@ -283,6 +284,10 @@ async def test_lines_and_labels_need_the_permission_for_the_queue(app, names_que
             shown = "".join(describe_record(record, {}))
             assert (may_read, not may_read) == ("no hay" in shown, "permission" in shown)
             assert may_read == bool(call["labels"])
+            peeked = await api.get("/api/queues/%2F/celery.results/peek", count="100")
+            encoded = re.findall(r"'([A-Za-z0-9+/]{80,}=*)'", str(peeked))
+            assert [True, True] == [b64decode(one).endswith(b"withheld") for one in encoded]
+            assert "hazel" not in str(peeked)
 
 
 async def test_the_oldest_lines_make_room_but_results_stay(app, monkeypatch):

@@ -36,6 +36,10 @@ async def test_groups_are_listed_paused_and_purged(autojump_clock):
             assert largest["waited_s"] >= 29
             metrics = await api.call("GET", "/metrics/detailed", family="queue_group_metrics")
             assert b'leveret_queue_group_messages{group="a",queue="q",vhost="/"} 3' in metrics.body
+            await api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "monitoring"})
+            ada = api.as_user("ada")
+            metrics = await ada.call("GET", "/metrics/detailed", family="queue_group_metrics")
+            assert b'leveret_queue_group_messages{group="#1",queue="q",vhost="/"} 3' in metrics.body
 
             assert (await api.call("DELETE", f"{GROUPS}/a/contents")).status < 300
             assert [b"c1", b"c2"] == await take_all(channel)

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-from leveret.amqp import Properties
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import encode_shortstr
+from leveret.amqp.properties import Properties
 from leveret.task_protocol.entries import RUN_HEADER
 from leveret.task_protocol.labels import LABELS_HEADER
 from leveret.task_protocol.log_lines import QUEUE_HEADER, withheld_body

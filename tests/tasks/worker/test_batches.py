@@ -318,7 +318,7 @@ async def test_each_call_gets_its_own_end_while_a_node_and_a_worker_are_killed(
 def test_an_eager_call_is_a_batch_of_one(is_async):
     table = Table("amqp://localhost", is_async=is_async)
     app = table.app()
-    app.conf.task_always_eager = True
+    app.conf.update(task_always_eager=True, task_async_library="trio")
     insert = app.tasks["insert"]
 
     assert 4 == insert.delay(2).get()

@@ -19,7 +19,10 @@ from starlette.responses import Response
 
 from leveret.actors import paced
 from leveret.actors.fair_queue import FairQueue, Lane
+from leveret.broker.access import ResourceRefused
 from leveret.broker.clients.counters import BODY_SIZE_BUCKETS
+from leveret.broker.outside_users import settle
+from leveret.catalog.model import Queue
 from leveret.links.status import LinkStatus
 from leveret.management.operations.cluster.repair import ScrubStatus, scrub_status
 from leveret.management.operations.http_call import ApiCall
@@ -566,12 +569,13 @@ def _workflow_metric(call: ApiCall) -> Metric:
 async def _message_group_metrics(call: ApiCall) -> list[Metric]:
     vhosts = call.request.query_params.getlist("vhost")
     model = call.context.catalog.model
-    rows = [
-        ((queue.vhost, queue.name, group.group), group)
-        for uid, groups in (await largest_local_groups(call.context)).items()
-        if (queue := model.queue_by_uid(uid)) and (not vhosts or queue.vhost in vhosts)
-        for group in groups
-    ]
+    rows = []
+    for uid, groups in (await largest_local_groups(call.context)).items():
+        if (queue := model.queue_by_uid(uid)) and (not vhosts or queue.vhost in vhosts):
+            has_names = await _may_read(call, queue)  # a name may be the argument of a call
+            for rank, group in enumerate(groups, 1):
+                name = group.group if has_names else f"#{rank}"
+                rows.append(((queue.vhost, queue.name, name), group))
     labels = (*QUEUE_LABELS, "group")
     families: list[Metric] = []
     for name, field, description in (
@@ -585,6 +589,16 @@ async def _message_group_metrics(call: ApiCall) -> list[Metric]:
             )
         )
     return families
+
+
+async def _may_read(call: ApiCall, queue: Queue) -> bool:
+    user = call.principal.subject
+    check = call.context.access.check_resource
+    try:
+        await settle(user, lambda: check(user, queue.vhost, "queue", queue.name, "read"))
+    except ResourceRefused:
+        return False
+    return True
 
 
 async def _lasting_queues(call: ApiCall) -> list[int]:
