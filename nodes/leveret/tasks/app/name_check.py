@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from leveret.amqp.system_queues import system_mark
-from leveret.client import AccessRefused, ClientError, lowlevel
+from leveret.client import AccessRefused, ClientError, Properties, lowlevel
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.transport.async_transport import is_closed, retry_backoff
@@ -171,4 +171,6 @@ async def _consume(channel: Channel, queue: str) -> Deliveries:
 
 
 async def _send(channel: Channel, content: _Question | _Answer, key: str) -> None:
-    await channel.publish(msgspec.json.encode(content), key, exchange=EXCHANGE, mandatory=False)
+    body = msgspec.json.encode(content)
+    properties = Properties(content_type="application/json")
+    await channel.publish(body, key, exchange=EXCHANGE, properties=properties, mandatory=False)
