@@ -87,32 +87,29 @@ def sent(build, *args, **more):
     return Way(send, *args, **more)
 
 
-def around(part, positions, *, refused=frozenset(), merges=frozenset()):
-    """Return the ways in which a signature can be a part of another.
-
-    merges: what else is refused where the part ceases to exist.
-    """
-    early = SINGLE_ONLY | refused
-    late = STORED | refused
+def around(part, positions):
+    """Return the ways in which a signature can be a part of another."""
+    early = SINGLE_ONLY
+    late = STORED
     shapes = {
-        "first in a chain": (lambda one, other: one | other(), early | merges),
-        "in chain()": (lambda one, other: chain(other(), one, other()), late | merges),
+        "first in a chain": (lambda one, other: one | other(), early),
+        "in chain()": (lambda one, other: chain(other(), one, other()), late),
         "last in a chain": (lambda one, other: other() | one, late),
         "in a nested chain": (
             lambda one, other: chain(other(), chain(one, other()), other()),
-            late | merges,
+            late,
         ),
-        "in a group": (lambda one, other: group(one, other()), early | merges),
+        "in a group": (lambda one, other: group(one, other()), early),
         "in a nested group": (
             lambda one, other: group(group(one, other()), other()),
-            early | merges,
+            early,
         ),
-        "alone in a group": (lambda one, other: other() | group([one]) | other(), late | merges),
-        "in a header": (lambda one, other: chord([one, other()], other()), early | merges),
+        "alone in a group": (lambda one, other: other() | group([one]) | other(), late),
+        "in a header": (lambda one, other: chord([one, other()], other()), early),
         "as a body": (lambda one, other: chord([other(), other()], one), late),
         "as a body that goes on": (
             lambda one, other: chord([other(), other()], one) | other(),
-            late | merges,
+            late,
         ),
         "as a callback": (lambda one, other: other().set(link=one), late),
     }
@@ -335,15 +332,15 @@ WAYS = {
         TWO,
         KEYS | LINKS,
     ),
-    "group(group)": sent(lambda farm, cell, _: group(pair(farm, cell)), TWO, SINGLE_ONLY | ID),
+    "group(group)": sent(lambda farm, cell, _: group(pair(farm, cell)), TWO, SINGLE_ONLY),
     "group as a header": sent(
-        lambda farm, cell, other: chord(pair(farm, cell), other()), TWO, SINGLE_ONLY | ID
+        lambda farm, cell, other: chord(pair(farm, cell), other()), TWO, SINGLE_ONLY
     ),
     "group of one": sent(
         lambda farm, cell, other: other() | group([farm.probe.s(cell.tag())]).set(**cell.options),
-        refused=STORED | ID,
+        refused=STORED,
     ),
-    **{f"group {name}": way for name, way in around(pair, TWO, merges=ID).items()},
+    **{f"group {name}": way for name, way in around(pair, TWO).items()},
     "chain": sent(lambda farm, cell, _: line(farm, cell), ENDS, SINGLE_ONLY),
     **{f"chain {name}": way for name, way in around(line, ENDS).items()},
     "chord": sent(lambda farm, cell, _: fan(farm, cell), FAN, KEYS),
@@ -447,6 +444,14 @@ WAYS = {
         as_step("run"), refused=NOT_FOR_RUNS | NOT_FOR_STEPS, **OF_RUN | {"absent": frozenset()}
     ),
 }
+_GOES_ON = "in chain()", "in a nested chain", "alone in a group", "as a body that goes on"
+_MERGED = "first in a chain", "in a group", "in a nested group", "in a header", "as a header"
+LOSES_ID = {
+    *(f"{kind} {shape}" for kind in ("group", "chord") for shape in _GOES_ON),
+    *(f"group {shape}" for shape in _MERGED),
+    *("group(group)", "group of one", "chord that goes on"),
+}
+"""As in Celery, a merged group has no ID, and a chord's ID moves to the task that extends it."""
 QUICK = {"apply_async", "group as a header", "run"}
 
 
@@ -458,6 +463,8 @@ async def test_each_option_applies_or_is_refused(name, leveret_worker, autojump_
     way = WAYS[name]
     if beat := name.startswith("periodic"):  # the scheduler's own tests observe this option
         way = replace(way, absent=way.absent | {"skip_if_open"})
+    if name in LOSES_ID:
+        way = replace(way, absent=way.absent | ID)
     farm = Farm()
     pauses = Pauses(farm)
     logging.getLogger("leveret.tasks.workflows").addHandler(pauses)
@@ -486,7 +493,7 @@ EAGER_WAYS = {
     "group": Way(lambda farm, cell: pair(farm, cell).delay(), TWO, absent=ID),
     "chain": Way(lambda farm, cell: line(farm, cell).delay(), ENDS),
     "chord": Way(lambda farm, cell: fan(farm, cell).delay(), FAN),
-    "header": Way(lambda farm, cell: (pair(farm, cell) | farm.other.s()).delay(), TWO, ID),
+    "header": Way(lambda farm, cell: (pair(farm, cell) | farm.other.s()).delay(), TWO, absent=ID),
 }
 
 

@@ -55,7 +55,6 @@ __all__ = [
 _CHORD_POSITION: Final = frozenset({"chord", "group_index"})
 """The options that make a signature a part of a chord's header."""
 
-_PINNED: Final = frozenset({"task_id", "link", "ignore_result"})
 _LINEAGE: Final = EVERY_STEP_OPTIONS & PLUMBING_OPTIONS
 """The options that all later tasks of a call need, too."""
 
@@ -685,20 +684,8 @@ def _find_app(tasks: Iterable[Signature]) -> App | None:
     return next((task._app for task in tasks if task._app is not None), None)
 
 
-def refuse_own_id(whole: group | chain) -> None:
-    """Raise TypeError if the program has chosen an ID for a group that ceases to exist."""
-    if not whole.options.get("task_id") or dialects.current.accepts_any_option:
-        return
-    if not all(task.id for task in leaf_tasks(whole)):  # otherwise `freeze` has chosen it
-        raise TypeError(
-            "the option 'task_id' doesn't apply to a group that is merged into a chain, a chord or "
-            "another group. Set it on the outer signature, or on a task"
-        )
-
-
 def _members_of(whole: group | chain) -> list[Signature]:
     """Return the members with the options of the whole, for a signature that takes its place."""
-    refuse_own_id(whole)
     _, options = split_options(whole.options, GROUP_ONLY_OPTIONS | _CHORD_POSITION)
     return [add_options(one.clone(), options) for one in whole.tasks] if options else whole.tasks
 
@@ -718,7 +705,6 @@ def _unwrap_single_member(task: Signature) -> Signature:
     """Return the member of a one-member group. Return any other signature unchanged."""
     if not isinstance(task, group) or len(task) != 1:
         return task
-    refuse_own_id(task)
     _, options = split_options(task.options, GROUP_ONLY_OPTIONS)
     return add_options(task.tasks[0].clone(), options)
 
@@ -755,8 +741,8 @@ def _append_step(steps: list[Signature], task: Signature) -> None:
         for step in task.unchained():
             _append_step(steps, step)
     elif isinstance(last, chord) and not isinstance(task, chord):
-        if last.options and not dialects.current.accepts_any_option:
-            _pin_options(last)
+        if last.options.get("ignore_result") and not dialects.current.accepts_any_option:
+            _pin_ignore_result(last)
         body = last._inner["body"]
         if isinstance(body, chain) and not (body.options or body.immutable):
             _append_step(body._members, task)
@@ -772,12 +758,11 @@ def _append_step(steps: list[Signature], task: Signature) -> None:
             steps.append(step)
 
 
-def _pin_options(whole: chord) -> None:
-    """Give a chord's tasks the options that would otherwise move on to those that follow it."""
-    pinned, whole.options = split_options(whole.options, _PINNED)
-    add_end_options(whole._inner["body"], pinned)
-    if (is_ignored := pinned.get("ignore_result")) is not None:
-        whole.tasks = [one.clone(ignore_result=is_ignored) for one in whole.tasks]
+def _pin_ignore_result(whole: chord) -> None:
+    """Give the option to a chord's tasks, so that it doesn't reach those that follow the chord."""
+    del whole.options["ignore_result"]
+    whole.tasks = [one.clone(ignore_result=True) for one in whole.tasks]
+    whole.body.options["ignore_result"] = True
 
 
 def _is_signature(value: object) -> bool:

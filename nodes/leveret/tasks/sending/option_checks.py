@@ -17,7 +17,7 @@ from leveret.tasks.config.call_options import (
 from leveret.tasks.support import tenants
 from leveret.tasks.transport.given_connections import require_own_broker
 
-from .canvas import chain, chord, chunks, group, refuse_own_id, split_options, xmap, xstarmap
+from .canvas import chain, chord, chunks, group, split_options, xmap, xstarmap
 from .signature import Signature, as_list, signature
 
 if TYPE_CHECKING:
@@ -87,8 +87,6 @@ def _check_parts(
         is_first = isinstance(call, group) or index == 1 or not (isinstance(call, chain) or is_last)
         inherited = for_all | (for_first if is_first else {}) | (for_last if is_last else {})
         if part.options:
-            if isinstance(part, group) and (isinstance(call, group) or not is_last):
-                refuse_own_id(part)
             _check_callbacks(app, part.options)
             require_own_broker(app, part.options)
         _check_parts(
