@@ -9,7 +9,7 @@ Spec: docs/decisions/0042-a-record-lives-in-the-result-stream.md.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
@@ -24,17 +24,26 @@ from .access import AnswerMissing, ResourceRefused
 from .result_traits import LOG_MARK
 
 if TYPE_CHECKING:
-    from .clients.services import BrokerServices
+    from leveret.amqp.system_queues import SystemKind
+    from leveret.catalog import Catalog
+
+    from .access import AccessControl
     from .outside_users import Subject
 
 _LABELS_MARK: Final = encode_shortstr(LABELS_HEADER) + b"S"
 """The start of the encoded header. The length of its text follows, in four bytes."""
 
 
+class _Services(Protocol):
+    access: AccessControl
+    catalog: Catalog
+    system_queues: dict[int, SystemKind]
+
+
 class LogAccess:
     """One user's permissions for the logs in a virtual host."""
 
-    def __init__(self, services: BrokerServices, user: Subject, vhost: str) -> None:
+    def __init__(self, services: _Services, user: Subject, vhost: str) -> None:
         self._services = services
         self._user = user
         self._vhost = vhost

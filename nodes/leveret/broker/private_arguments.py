@@ -16,6 +16,8 @@ from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 
 from .key_records import RECORD_ARGUMENT, read_record
 
+PAUSE_COMPONENT: Final = "task-limit-pause"
+"""The names of its parameters are such copies, too: they have the key that is paused."""
 _OF_RUNS: Final = frozenset({LABELS_ARGUMENT, GROUP_ARGUMENT, LIMITS_ARGUMENT})
 _OF_KEYS: Final = frozenset({RECORD_ARGUMENT})
 

@@ -20,6 +20,8 @@ from leveret.catalog.model import Parameter
 from leveret.extensions.task_limits import Backlog, LimitStatus, Numbers, Pace, Pause, read_rate
 from leveret.task_protocol.limits import LIMIT_QUEUE_PREFIX, QUEUE_NAME_PART_MAX, pace_of
 
+from .private_arguments import PAUSE_COMPONENT
+
 if TYPE_CHECKING:
     from leveret.amqp.system_queues import SystemKind
     from leveret.broker.queues.features import QueueFeatures
@@ -35,7 +37,7 @@ SET_RATE: Final = "task-limit-rate"
 SETTER: Final = "task-limit-setter"
 BACKLOG: Final = "task-limit-backlog"
 """Its name is a task's, and its value is the limit's name with a `Backlog`."""
-PAUSE: Final = "task-limit-pause"
+PAUSE: Final = PAUSE_COMPONENT
 """Its name is the limit's name with a `Pause`. So a short pause can't replace a long one."""
 LIMIT_COMPONENTS: Final = frozenset(
     {DECLARED, FIRST_AT_MOST, SET_AT_MOST, SET_RATE, SETTER, BACKLOG, PAUSE}

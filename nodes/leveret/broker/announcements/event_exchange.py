@@ -20,9 +20,8 @@ import msgspec
 from leveret.amqp.fields import Long, Value
 from leveret.amqp.properties import Properties
 from leveret.broker.arguments import decode_arguments
-from leveret.broker.private_arguments import private_names
+from leveret.broker.private_arguments import PAUSE_COMPONENT, private_names
 from leveret.broker.routing.headers import erlang_term
-from leveret.broker.task_limits import PAUSE
 from leveret.broker.wire_types import wire_type
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Changed, Created, DeclareExchange, Deleted, Event, Restored
@@ -208,7 +207,7 @@ def _routing_key_prefix(entity: Entity) -> str | None:
             return "topic.permission"
         case Policy():
             return "policy"
-        case Parameter() if entity.component != PAUSE:  # a pause's name has a call's key
+        case Parameter() if entity.component != PAUSE_COMPONENT:
             return "parameter"
         case _:
             return None
