@@ -69,8 +69,9 @@ def key_from(name: str, value: object) -> object:
 
 
 def _simplify(value: object) -> object:
+    kind: type = type(value)
     # The serializer writes a set in a field in an order that differs between processes.
-    if (fields := fields_of(type(value))) is not None:
+    if (fields := fields_of(kind)) is not None:
         with suppress(TypeError):  # only its own class can write one of the fields
             data = {name: getattr(value, name, None) for name in fields}
             return key_data(data | (getattr(value, "__pydantic_extra__", None) or {}), _simplify)

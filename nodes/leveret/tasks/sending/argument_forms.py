@@ -20,7 +20,8 @@ from leveret.tasks.protocol.call_keys import key_from
 def types_in(value: object) -> Iterator[str]:
     """Yield the place, the class and the set fields of each model, struct and dataclass."""
     for path, part in _parts_of(value):
-        if fields_of(kind := type(part)) is not None:
+        kind: type = type(part)
+        if fields_of(kind) is not None:
             place = "".join(f".{step}" for step in path)
             yield f"{place} {kind.__name__} {sorted(getattr(part, '__pydantic_fields_set__', ()))}"
 
@@ -37,7 +38,8 @@ def _parts_of(
 ) -> Iterator[tuple[tuple[object, ...], Any]]:
     yield path, value
     parts: Iterator[tuple[object, object]] = iter(())
-    if (fields := fields_of(type(value))) is not None:
+    kind: type = type(value)
+    if (fields := fields_of(kind)) is not None:
         parts = ((name, getattr(value, name, None)) for name in fields)
     elif isinstance(value, dict):
         parts = ((key_from("a call", key), item) for key, item in value.items())
