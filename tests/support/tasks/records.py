@@ -1,5 +1,6 @@
 """Reads the records of calls and runs."""
 
+import json
 from contextlib import nullcontext
 
 import pytest
@@ -29,10 +30,11 @@ async def entries_of(handle, after=0, *, raises=None):
 async def valid_values(handle, *, raises=None):
     """Return what a reader ends with. One that returns at any position must get the same rest."""
     whole = [entry async for entry in entries_of(handle, raises=raises)]
-    valid = []
     for index, entry in enumerate(whole, 1):
         rest = [one async for one in entries_of(handle, entry.position, raises=raises)]
         assert whole[index:] == rest
+    valid = []
+    for entry in whole:
         if entry.is_new_attempt:
             valid = [one for one in valid if one.step != entry.step]
         else:
@@ -40,7 +42,7 @@ async def valid_values(handle, *, raises=None):
     return [entry.value for entry in valid]
 
 
-async def stored_batches(url):
-    """Return the messages of all records."""
-    async with client.connect(url) as connection, connection.channel() as channel:
-        return await channel.read_keys(RESULT_STREAM, prefix=KEY_PREFIX.decode())
+async def kept_signals(api, workflow):
+    """Return the payloads of a workflow's unread signals."""
+    failed = await api.get(f"/api/failed-calls/%2F/workflow.{workflow}?details=100")
+    return [json.loads(call["args"]) for call in failed["calls"]]

@@ -3,6 +3,9 @@
 Each node notes the context variable and the time after it, and what its step has returned. Where
 two branches end at the same moment, asyncio defines no winner, and the program is left out.
 
+Nodes and steps also emit, and signals arrive until after the end. The output must have the values
+of the steps that have returned, and each signal must be read, kept or refused.
+
 To add a kind of node, list it in `LEAVES` or `INNER`, and give `Code.run` a case for it.
 """
 
@@ -22,17 +25,31 @@ from trio._core._run import _r
 from trio.testing import MockClock
 
 from leveret.tasks import App, current_task, signals
-from leveret.tasks.workflows import Cancelled, StepCancelled, current_step
+from leveret.tasks.workflows import Cancelled, RunEnded, StepCancelled, current_step
+from tests.support.tasks.records import kept_signals, valid_values
 from tests.tasks.kills import EPOCH, repeatable
 from tests.tasks.workflows.lives import workers
 from tests.tasks.workflows.programs import Node
 
-LEAVES = ("set", "set", "call", "task", "flaky", "stopped", "sleep", "until", "wait", "built")
+LEAVES = (
+    "set",
+    "set",
+    "call",
+    "task",
+    "flaky",
+    "stopped",
+    "sleep",
+    "until",
+    "wait",
+    "built",
+    "take",
+)
 INNER = ("gather", "nursery", "first", "steps", "scoped")
 TICK_S = 4
 """All durations are multiples of this, so that the engine's own delays can be rounded away."""
 BACKLOGS_S = (0, 30)
 """How long a run waits for its first worker."""
+SIGNAL_TICKS = (0.5, 2.5, 3.5, 6.5, 9.5)
 
 tenant = ContextVar("tenant", default=0)
 
@@ -93,6 +110,9 @@ class Code:
             case "wait":
                 deadline = self.began + timedelta(seconds=2 * seconds)
                 got = await flow.wait_for("never", timeout=deadline - flow.now())
+            case "take":
+                await flow.sleep(seconds)
+                got = await flow.wait_for("late", timeout=0)
             case "gather":
                 await flow.gather(*map(self.run, node.parts))
             case "first":
@@ -111,6 +131,7 @@ class Code:
                     await self.run(part)
         ticks = round((flow.now() - self.began).total_seconds() / TICK_S)
         self.notes[node.number] = tenant.get(), ticks, got
+        flow.emit(f"node {node.number}")
 
     async def run_slowly(self, node: Node) -> None:
         await self.flow.sleep(TICK_S * (1 + node.number % 4))
@@ -124,12 +145,22 @@ class AsyncioFlow:
         self._rng = rng
         self._retries = retries
         self._backoff = backoff
+        self.output = []
+        self.read_count = 0
 
     def now(self):
         return EPOCH + timedelta(seconds=asyncio.get_running_loop().time())
 
     def with_options(self, *, retries, backoff, total_timeout):
-        return AsyncioFlow(self._rng, retries, backoff)
+        careful = AsyncioFlow(self._rng, retries, backoff)
+        careful.output = self.output
+        return careful
+
+    def emit(self, value):
+        self.output.append(value)
+
+    def arrived_signals(self):
+        return [at for at in SIGNAL_TICKS if at * TICK_S < asyncio.get_running_loop().time()]
 
     def call(self, function, *args):
         return self._call(copy_context(), function, *args)
@@ -152,8 +183,11 @@ class AsyncioFlow:
     async def sleep_until(self, time):
         await self.sleep(time - self.now())
 
-    async def wait_for(self, _signal, *, timeout):  # noqa: ASYNC109 - as in `Flow`
-        await self.sleep(timeout)
+    async def wait_for(self, signal, *, timeout):  # noqa: ASYNC109 - as in `Flow`
+        if signal == "late" and (unread := self.arrived_signals()[self.read_count :]):
+            self.read_count += 1
+            return unread[0]
+        return await self.sleep(timeout)
 
     def gather(self, *calls):
         return asyncio.gather(*calls)
@@ -172,6 +206,10 @@ class AsyncioFlow:
         async with asyncio.TaskGroup() as group:
             group.start_soon = lambda function, *args: group.create_task(function(*args))
             yield group
+
+
+def _step_output(kind: str, seconds: float, attempt: int) -> list[str]:
+    return [f"{part} of {kind} {seconds} {attempt}" for part in ("start", "end")]
 
 
 def _outcome_of_step(kind: str, attempt: int) -> int:
@@ -193,20 +231,26 @@ class _JumpingSelector(selectors.SelectSelector):
 
 
 def on_asyncio(program: tuple[Node, ...]) -> list | None:
-    """Return the notes of a program, or None if they depend on who wins a tie."""
+    """Return what `as_workflow` should, or None if that depends on who wins a tie."""
 
     def notes(seed: int) -> list:
         flow = AsyncioFlow(Random(seed))
 
         async def work(kind, seconds, attempt):
             await flow.sleep(seconds)
-            return _outcome_of_step(kind, attempt)
+            seen = _outcome_of_step(kind, attempt)
+            flow.output += _step_output(kind, seconds, attempt)
+            return seen
+
+        async def main():
+            found = await Code(flow, work, work).main(program)
+            return [found, found, sorted(flow.output), flow.arrived_signals()[flow.read_count :]]
 
         selector = _JumpingSelector()
         loop = asyncio.SelectorEventLoop(selector)
         loop.time = lambda: selector.now_s
         with asyncio.Runner(loop_factory=lambda: loop) as runner:
-            return runner.run(Code(flow, work, work).main(program), context=Context())
+            return runner.run(main(), context=Context())
 
     first, *others = map(notes, range(30))
     return first if all(other == first for other in others) else None
@@ -220,7 +264,10 @@ async def _play(program: tuple[Node, ...], backlog_s: float) -> list:
     app = App("shop", backend="rpc://", set_as_current=False)
 
     async def work(kind, seconds):
+        first, last = _step_output(kind, seconds, current_step().attempt)
+        current_step().emit(first)
         await trio.sleep(seconds)
+        current_step().emit(last)
         if kind == "task":
             return current_task.request.headers["tenant-number"]
         return _outcome_of_step(kind, current_step().attempt)
@@ -237,18 +284,24 @@ async def _play(program: tuple[Node, ...], backlog_s: float) -> list:
 
         return notes
 
-    async with workers(app, concurrency=50) as (start_worker, _):
+    async with workers(app, concurrency=50) as (start_worker, api):
         run = await main.send()
         await trio.sleep(backlog_s)
         await start_worker()
+        began_s = trio.current_time()
+        with suppress(RunEnded):
+            for at in SIGNAL_TICKS:
+                await trio.sleep_until(began_s + at * TICK_S)
+                await run.signal_async("late", at, key=str(at))
         notes = await run
         await trio.sleep(TICK_S)  # so that the worker has released the run
-        return [notes, await run.query_async("replayed")]
+        replayed = await run.query_async("replayed")
+        return [notes, replayed, sorted(await valid_values(run)), await kept_signals(api, "main")]
 
 
 @repeatable()
 def as_workflow(program: tuple[Node, ...], backlog_s: float) -> list:
-    """Return the notes of a program that a real worker runs, and those of its replay."""
+    """Return a real run's notes, those of its replay, its output and its unread signals."""
     _r.seed(0)
     virtual = MockClock(autojump_threshold=0)
 
@@ -272,6 +325,6 @@ def differences(seeds: range) -> list[str]:
     for program, expected in defined:
         for backlog_s in BACKLOGS_S:
             notes = as_workflow(program, backlog_s)
-            if notes != [expected, expected]:
+            if notes != expected:
                 found.append(f"{program} after {backlog_s} s: {notes}, but asyncio {expected}")
     return found

@@ -29,6 +29,7 @@ from leveret.task_protocol import clock
 from leveret.tasks.workflows import RunEnded
 from tests.support.http_api import managed
 from tests.support.tasks.ids import counted_bytes
+from tests.support.tasks.records import kept_signals, valid_values
 from tests.tasks.kills import EPOCH, repeatable
 from tests.tasks.workflows import programs
 from tests.tasks.workflows.lives import ABSENCES, Life, at_each_write, current_life
@@ -62,6 +63,7 @@ class Case:
     """If a second run has the same key: if it waits for the "start", the "end" or a "place"."""
     disturbances: tuple[tuple[int, str], ...] = ()
     """The number of a point, and what happens there."""
+    emits: bool = False
 
     def has(self, *kinds: str) -> bool:
         return any(kind in kinds for _, kind in self.disturbances)
@@ -89,7 +91,7 @@ class Scenario:
 
     def __init__(self, case: Case) -> None:
         self.case = case
-        self.world = World(case.program, case.signals, self.reach)
+        self.world = World(case.program, case.signals, self.reach, emits=case.emits)
         self.points: dict[str, None] = {}
         self.is_deployed = not case.has(*DEPLOYMENTS)
         self.unsent = list(enumerate(case.signals))
@@ -239,7 +241,32 @@ class Scenario:
                             if await run in self.world.superseded:
                                 self.world.problems.add("former owner: its result counts")
                 self.has_ended = not scope.cancelled_caught
+                if self.has_ended and self.case.emits:
+                    await self.check_endings()
                 self.nursery.cancel_scope.cancel()
+
+    async def check_endings(self) -> None:
+        """Each signal is read or kept, and a success has the whole output of its steps, once."""
+        problems = self.world.problems
+        await trio.sleep(LATE_S)
+        kept = set(await kept_signals(self.here.api, "main"))
+        sent = set(range(len(self.case.signals) - len(self.unsent)))
+        if lost := sent - kept - self.world.received:
+            problems.add(f"signals: {lost} are neither read nor kept")
+        run = self.run._workflow.run("first")
+        try:
+            last_index = await run
+        except Exception as error:  # noqa: BLE001 - the loop must raise the same
+            await valid_values(run, raises=type(error))
+            return
+        if (both := kept & self.world.received) and not self.world.retry_count:
+            problems.add(f"signals: {both} are both read and kept")
+        output = await valid_values(run)
+        starts, ends = (
+            sorted(one[:2] for one in output if one[2] == at) for at in ("start", "end")
+        )
+        if starts != ends or len(dict(starts)) != len(starts) or ["ship", last_index] not in ends:
+            problems.add(f"output: {output}")
 
     def problems(self, undisturbed: Scenario) -> list[str]:
         """Return the broken invariants. The text before the colon names the invariant."""
@@ -340,7 +367,7 @@ def problems_of(case: Case) -> list[str]:
 
 
 def failures(
-    seed: int, *, tries: int = 4, every: bool = False, away: bool = False
+    seed: int, *, tries: int = 4, every: bool = False, away: bool = False, emits: bool = False
 ) -> Iterator[tuple[Case, str]]:
     """Run a seed's program undisturbed, and then `tries` times disturbed. Yield what is wrong.
 
@@ -354,7 +381,7 @@ def failures(
     names = "ab" * bool(kinds & {"wait", "race"}) + "cd" * ("handlers" in kinds)
     signals = "".join(rng.choices(names or SIGNALS, k=rng.randint(3, 5) if names else 1))
     order = rng.choice(("", "place", "start", "end"))
-    case = Case(program, signals, rng.randint(0, len(signals)), order)
+    case = Case(program, signals, rng.randint(0, len(signals)), order, emits=emits)
     undisturbed = play(case)
     points = range(len(undisturbed.points))
     choices = [one for one in DISTURBANCES if "version" in kinds or one not in DEPLOYMENTS]

@@ -99,6 +99,9 @@ class World:
     during_step: Callable[[str], Awaitable[None]]
     calls: list[Call] = field(default_factory=list)
     problems: set[str] = field(default_factory=set)
+    emits: bool = False
+    received: set[int] = field(default_factory=set)
+    """The signals that any replay has read."""
     is_bug_fixed: bool = False
     loses_tasks: bool = False
     retry_count: int = 0
@@ -141,11 +144,15 @@ def app_for(world: World, url: str, *, is_new: bool, **options: object) -> App:
         )
         attempt = current_task.request.retries + 1  # without the repeats after crashes
         index = await world.begin(context.key, attempt)
+        if world.emits:
+            context.emit([step, index, "start"])
         await trio.sleep(0.05)
         await world.during_step(f"in {step} {attempt}")
         await trio.sleep(0.1 * (sum(step.encode()) % 4))
         if kind == "fail" or (kind == "flaky" and attempt == 1):
             raise ConnectionError(index)
+        if world.emits:
+            context.emit([step, index, "end"])
         return index
 
     task = app.task(name="work", shared=False)(work)
@@ -216,6 +223,7 @@ class Code:
             if [number] != oldest:
                 self.world.problems.add(f"order of events: got signal {number}, not {oldest}")
             self.seen.append(number)
+            self.world.received.add(number)
 
     async def wait(self, name: str, rivals: str) -> None:
         self.receive(await self.flow.wait_for(name, timeout=8), rivals)

@@ -83,6 +83,18 @@ def test_the_comparison_with_asyncio_finds_a_planted_mistake(edit):
         assert differences(range(5, 8))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("away", [False, True])
+def test_disturbed_runs_lose_no_signal_and_end_with_the_output_that_counts(away):
+    assert found_with(range(len(THEMES)), tries=1, away=away, emits=True) is None
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", range(0, 500, 100))
+def test_many_disturbed_runs_lose_no_signal_and_end_with_the_output_that_counts(first):
+    assert found_with(range(first, first + 100), emits=True) is None
+
+
 @pytest.mark.parametrize("seed", [7310011, 8420030])
 def test_a_lost_task_is_noticed_although_two_workers_answer_queries(seed):
     assert [] == list(failures(seed, tries=0))
