@@ -164,7 +164,8 @@ def at_each_write(reach: Callable[[str], Awaitable[None]]):
             await reach(f"after {point}")
         return result
 
-    async def one(channel, publish, body, key="", *, properties, **options):
+    async def one(channel, publish, body, key="", *, properties=None, **options):
+        properties = properties or Properties()
         return await around(
             key, properties, lambda: publish(channel, body, key, properties=properties, **options)
         )
