@@ -467,7 +467,7 @@ class StepExecutor:
             elif not attempt.is_abandoned:
                 await attempt.mark_retry(original_error(raised))
                 await self._record_failed_attempt(step, original_error(raised))
-            elif self._history.forced_cancel is None:  # the run goes on without it
+            else:  # the run goes on without it
                 await attempt.retract_output()
             clear_frames([raised])
         else:
