@@ -46,3 +46,9 @@ async def kept_signals(api, workflow):
     """Return the payloads of a workflow's unread signals."""
     failed = await api.get(f"/api/failed-calls/%2F/workflow.{workflow}?details=100")
     return [json.loads(call["args"]) for call in failed["calls"]]
+
+
+async def stored_batches(url):
+    """Return the messages of all records."""
+    async with client.connect(url) as connection, connection.channel() as channel:
+        return await channel.read_keys(RESULT_STREAM, prefix=KEY_PREFIX.decode())
