@@ -72,6 +72,7 @@ from leveret.management.task_services.waiting_calls.requests import ClusterKeyIn
 from leveret.management.task_services.workflows.admission import RunAdmission
 from leveret.management.task_services.workflows.cleaner import RunCleaner
 from leveret.management.task_services.workflows.expiry import is_replaceable_run
+from leveret.management.task_services.workflows.kept_signals import withdrawing_signals
 from leveret.management.task_services.workflows.revoked_steps import serve_revoked_steps
 from leveret.management.task_services.workflows.run_states import RunStateReader
 from leveret.management.task_services.workflows.watchdog import RunWatchdog
@@ -752,6 +753,7 @@ def _build_context(
         calls=CallIndex(services, task_queues),
         end_deleted_calls=lambda queue, calls: end_calls(context, queue, calls),
         delete_records=lambda queue, calls: delete_records(context, queue, calls),
+        withdrawing_signals=lambda run: withdrawing_signals(context, run),
         endpoints=endpoints,
     )
     services.serve_revocations = partial(serve_revocations, context)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -148,6 +149,8 @@ class NodeContext:
     """Stores an end for calls whose messages an operator has deleted from a queue."""
     delete_records: Callable[[Queue, Sequence[DeletedCall]], Awaitable[None]]
     """Deletes the output and the log of such calls, if they had failed."""
+    withdrawing_signals: Callable[[Queue], AbstractAsyncContextManager[None]]
+    """Takes a run's unread signals off the failed calls, after a block that continues the run."""
     endpoints: Endpoints
     phase: NodePhase = "starting"
     has_run_before: bool = False

@@ -109,7 +109,7 @@ async def read_page(
 
     first_new: the offset from which the batches count towards the page's size.
     """
-    arguments = {KEY_ARGUMENT: entries.record_key(id_), OFFSET_ARGUMENT: offset}
+    arguments: dict[str, Any] = {KEY_ARGUMENT: entries.record_key(id_), OFFSET_ARGUMENT: offset}
     try:
         deliveries = await channel.consume(
             RESULT_STREAM, prefetch=PAGE_PREFETCH, arguments=arguments

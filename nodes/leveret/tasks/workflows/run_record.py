@@ -158,7 +158,7 @@ class RunRecord:
         for batch in filter(None, map(batch_in, found)):
             count = max(count, batch.first + len(batch.entries))
             _stored_counts[self._id, author_id] = count, batch.offset + 1
-        return count
+        return int(count)
 
 
 class RunOutput(RecordSource):

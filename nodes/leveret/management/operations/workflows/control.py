@@ -7,7 +7,7 @@ run's history, where the node reads it.
 from __future__ import annotations
 
 import json
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -46,7 +46,6 @@ from leveret.task_protocol.histories.signal_keys import keyed_id
 from leveret.task_protocol.histories.timeline import Event, failure_reason, timeline
 
 from .history import PREVIEW_BYTES, find_run, load_history, read_history_messages
-from .kept_signals import find_unread_signals, withdraw_unread_signals
 from .publishing import publish_records
 from .retry_plan import NEW_KEYS_HELP, NEW_KEYS_REMEDY, RetryPlan, RetrySkipped
 from .step_failure import find_step_failure
@@ -415,11 +414,10 @@ async def send_to_run(context: NodeContext, queue: Queue, *sent: Record) -> None
         record.run = queue.name
     wakeups = names.wakeup_queue_name(names.split_history_queue_name(queue.name)[0])
     is_continued = any(isinstance(record, Retry | Reopen) for record in sent)
-    kept = await find_unread_signals(context, queue) if is_continued else []
-    await publish_records(context, queue.vhost, sent, queue.name, wakeups)
-    if is_continued and await _has_expired(context, queue):
-        raise OperationError("not_found", names.describe_missing_run(queue.name))
-    await withdraw_unread_signals(context, queue, kept)
+    async with context.withdrawing_signals(queue) if is_continued else nullcontext():
+        await publish_records(context, queue.vhost, sent, queue.name, wakeups)
+        if is_continued and await _has_expired(context, queue):
+            raise OperationError("not_found", names.describe_missing_run(queue.name))
 
 
 async def _has_expired(context: NodeContext, queue: Queue) -> bool:

@@ -5,7 +5,8 @@ Its history still has them. If it ends without reading them again, its worker ke
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 
 import msgspec
 
@@ -18,17 +19,28 @@ from leveret.management.operations.monitoring.failed_calls import (
 )
 from leveret.management.operations.problems.failure_records import FailureFilter
 from leveret.management.operations.queues.leaders import call_queue_leader
+from leveret.management.operations.workflows.history import load_history
 from leveret.task_protocol.bulk import BATCH_MAX
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.task_protocol.histories import names
 
-from .history import load_history
-
 _UNREAD = msgspec.to_builtins(FailureFilter(error="SignalUnread"))
 
 
-async def find_unread_signals(context: NodeContext, run: Queue) -> list[int]:
-    """Return the sequence numbers of the copies. Call it before the run can end again."""
+@asynccontextmanager
+async def withdrawing_signals(context: NodeContext, run: Queue) -> AsyncIterator[None]:
+    """Delete the copies that exist now, once the block has continued the run."""
+    sequences = await _find_copies(context, run)
+    yield
+    if sequences and (failed := _failed_queue(context, run)) is not None:
+        with suppress(OperationError):
+            await call_queue_leader(
+                context, failed, remove_local_failures, sequences=sequences, destination=None
+            )
+
+
+async def _find_copies(context: NodeContext, run: Queue) -> list[int]:
+    """Return the sequence numbers of the copies."""
     found: list[int] = []
     cursor: str | None = ""
     with suppress(OperationError):  # a copy that stays is only outdated
@@ -50,15 +62,6 @@ async def find_unread_signals(context: NodeContext, run: Queue) -> list[int]:
             cursor = batch.next
         del found[: max(len(found) - count, 0)]  # those are of an earlier run with this ID
     return found
-
-
-async def withdraw_unread_signals(context: NodeContext, run: Queue, sequences: list[int]) -> None:
-    """Delete the copies."""
-    if sequences and (failed := _failed_queue(context, run)) is not None:
-        with suppress(OperationError):
-            await call_queue_leader(
-                context, failed, remove_local_failures, sequences=sequences, destination=None
-            )
 
 
 def _failed_queue(context: NodeContext, run: Queue) -> Queue | None:
