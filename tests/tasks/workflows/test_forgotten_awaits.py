@@ -10,7 +10,7 @@ import pytest
 from outcome import Value
 
 from leveret.tasks.workflows import Cancelled, Mismatch
-from tests.tasks.workflows.test_replay import Run, step
+from tests.support.tasks.replays import Run, step
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
