@@ -35,7 +35,7 @@ def sent(monkeypatch):
     """The batches of blocking calls. The broker can't take them, because it shares the loop."""
     batches = []
     monkeypatch.setattr(BlockingTransport, "send", lambda _, batch: batches.append(batch))
-    monkeypatch.setattr(BlockingTransport, "run_operation", lambda *_: None)
+    monkeypatch.setattr(BlockingTransport, "run_operation", lambda *_: True)
     return batches
 
 
