@@ -74,7 +74,8 @@ async def change_catalog[E: Entity](context: NodeContext, command: Command[E]) -
         OperationError: the command was refused, or wasn't committed in time.
     """
     condition = current_create_only.get()
-    if condition is not None and isinstance(command, Put) and not condition.is_created:
+    can_create = isinstance(command, Put)
+    if condition is not None and can_create and not condition.is_created:
         return await _create(context, command, condition)
     try:
         done = await context.catalog.change(command, CHANGE_TIMEOUT_S, _current_user())
