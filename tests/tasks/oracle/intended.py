@@ -71,11 +71,17 @@ def comparable(program: Program, answer: Answer) -> Answer:
             "RETRY"
         )
         unstable = ("STARTED", "RETRY", "PROGRESS") if "RETRY" in states else ("STARTED",)
-        kept[f"{number} result"] = [one for one in result if not one.startswith(unstable)]
+        result = [one for one in result if not one.startswith(unstable)]
+        kept[f"{number} result"] = list(map(_without_own_args, result))
         kept[f"{number} errback sees"] = (
             sorted(set(errback)) if _has_broken_hooks(call) else errback
         )
     return {key: lines for key, lines in kept.items() if lines}
+
+
+def _without_own_args(result: str) -> str:
+    """The caller is a script, in which only Leveret finds the class, and so shows its `args`."""
+    return result.partition("[")[0] if result.startswith("FAILURE OutOfHay[") else result
 
 
 def _is_unserializable(call: Program) -> bool:

@@ -198,6 +198,15 @@ def test_a_change_of_type_warns_once(caplog):
     assert 1 == caplog.text.count("value becomes Charge instead of Fee")
 
 
+class AttrDict(dict):
+    __getattr__ = dict.__getitem__
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_dictionary_whose_keys_are_its_attributes_arrives(way):
+    assert {"hay": (1, 2)} == way(Any, AttrDict(hay=(1, 2)), "json")
+
+
 def test_a_private_attribute_stays_behind():
     assert ["a"] == as_argument(Tags, noted(), "json").names
 

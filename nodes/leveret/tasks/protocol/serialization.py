@@ -398,7 +398,7 @@ def _tagger(*, is_exact: bool) -> Tagger:
 
 def _writes_itself(value: object) -> bool:
     """Return whether JSON calls a value's `__json__`, which it never does for a container."""
-    return hasattr(value, "__json__") and not isinstance(value, dict | list | tuple)
+    return not isinstance(value, dict | list | tuple) and hasattr(value, "__json__")
 
 
 def content_types(names: Iterable[str]) -> frozenset[str]:
