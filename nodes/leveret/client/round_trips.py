@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, time
+from inspect import getattr_static, isfunction, ismemberdescriptor, ismethod
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
@@ -34,6 +35,9 @@ from .zone_tags import zone_tag
 log = logging.getLogger("leveret.client")
 
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+_BOOKKEEPING: Final = "__", "_sa_"
+"""The prefixes of the attributes that Python, pydantic and SQLAlchemy give to instances."""
+_ATTRIBUTE_DEPTH_MAX: Final = 6
 _warned_classes: Final[WeakSet[type]] = WeakSet()
 
 
@@ -203,10 +207,40 @@ def _field_changes(sent: Any, received: Any, path: str) -> Iterator[_Change]:
             yield from _changes(old, new, f"{path}.{name}")
         elif is_related and old is not ...:
             yield _Change(f"{path}.{name} is lost".lstrip("."))
-    private = getattr(received, "__pydantic_private__", None) or {}
-    for name, value in (getattr(sent, "__pydantic_private__", None) or {}).items():
-        if not _is_equal(value, private.get(name)):
-            yield _Change(f"the private attribute {name} isn't sent", keeps_meaning=True)
+    for name, old in _other_attributes(sent) if is_related else ():
+        if not _is_recomputed(old, getattr(received, name, ...)):
+            yield _Change(f"{path}.{name} isn't a field, so its value is lost".lstrip("."))
+
+
+def _other_attributes(value: object) -> Iterator[tuple[str, object]]:
+    """Yield what an instance holds beside its fields, except for cached properties."""
+    kind: type = type(value)
+    fields = fields_of(kind) or ()
+    state = object.__getstate__(value)  # with slots, it is a pair of dictionaries
+    parts: Any = state if isinstance(state, tuple) else (state,)
+    for part in *parts, getattr(value, "__pydantic_private__", None):
+        for name, item in (part or {}).items():
+            if not (name in fields or name.startswith(_BOOKKEEPING) or _is_cached(kind, name)):
+                yield name, item
+
+
+def _is_cached(kind: type, name: str) -> bool:
+    """Return whether a class computes an attribute, as any library's cached property does."""
+    member = getattr_static(kind, name, None)
+    return hasattr(member, "__get__") and not (isfunction(member) or ismemberdescriptor(member))
+
+
+def _is_recomputed(old: Any, new: Any, depth: int = _ATTRIBUTE_DEPTH_MAX) -> bool:
+    """Return whether two attributes are equal, apart from parts such as locks and bound methods."""
+    if _is_equal(old, new):
+        return True
+    if type(old) is not type(new) or not depth:
+        return False
+    if isinstance(old, dict):
+        return _is_recomputed(list(old.items()), list(new.items()), depth)
+    if isinstance(old, list | tuple) and len(old) == len(new):
+        return all(_is_recomputed(*pair, depth - 1) for pair in zip(old, new, strict=True))
+    return ismethod(old) and old.__func__ is new.__func__
 
 
 def _field_value(value: object, name: str) -> object:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import sys
-from dataclasses import dataclass, field
+import threading
+from dataclasses import InitVar, dataclass, field
 from datetime import UTC, datetime
 from enum import Enum
+from functools import cached_property
 from typing import Any
 
+import msgspec
 import pydantic
 import pytest
 import trio
@@ -144,12 +147,6 @@ def filled_cart():
     return cart
 
 
-def noted():
-    tags = Tags(names="a")
-    tags._note = "b"
-    return tags
-
-
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(
     ("annotation", "value"),
@@ -207,8 +204,84 @@ def test_a_dictionary_whose_keys_are_its_attributes_arrives(way):
     assert {"hay": (1, 2)} == way(Any, AttrDict(hay=(1, 2)), "json")
 
 
-def test_a_private_attribute_stays_behind():
-    assert ["a"] == as_argument(Tags, noted(), "json").names
+@dataclass
+class Order:
+    cents: int
+    coupon: InitVar[str] = ""
+
+    def __post_init__(self, coupon):
+        self.code = coupon
+        self.tax = self.cents // 5
+        self.locks = {"till": [threading.Lock()]}
+        self.on_change = self.__post_init__
+        self.itself = self
+
+    @cached_property
+    def total(self):
+        return self.cents + self.tax
+
+
+class Marked:
+    __slots__ = ("mark",)
+
+
+@dataclass(slots=True)
+class Slotted(Marked):
+    cents: int
+
+
+class Loose(msgspec.Struct, dict=True):
+    cents: int
+
+
+class Priced(pydantic.BaseModel):
+    cents: int
+    _tax: int = 0
+
+    def model_post_init(self, _context):
+        self._tax = self.cents // 5
+
+    @cached_property
+    def total(self):
+        return self.cents + self._tax
+
+
+def having(value, **attributes):
+    for name, item in attributes.items():
+        setattr(value, name, item)
+    return value
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(
+    ("value", "name"),
+    [
+        (having(Charge(1), discount="hay"), "discount"),
+        (having(Order(100), tax=0), "tax"),
+        (Order(100, "hay"), "code"),
+        (Parcel({"orders": [having(Order(1), discount=None)]}), r"\[0\].discount"),
+        (having(Slotted(1), mark="hay"), "mark"),
+        (having(Loose(1), discount="hay"), "discount"),
+        (having(Tags(names="a"), _note="hay"), "_note"),
+        (having(Priced(cents=100), _tax=0), "_tax"),
+    ],
+)
+def test_an_attribute_that_would_be_lost_is_refused(way, value, name):
+    for annotation in type(value), Any:
+        with pytest.raises(ValueChanged, match=f"{name} isn't a field") as caught:
+            way(annotation, value, "json")
+        assert "hay" not in str(caught.value)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("value", [Order(100), Priced(cents=100)])
+def test_an_attribute_that_is_computed_again_is_no_loss(way, value):
+    assert 120 == value.total == way(type(value), value, "json").total
+    assert 120 == way(Any, Envelope[Any](value), "json").content.total
+
+
+def test_a_function_that_asks_for_plain_data_gets_only_the_fields():
+    assert {"cents": 100} == as_argument(dict, having(Order(100), discount=5), "json")
 
 
 def test_a_result_that_does_not_fit_its_own_class_stays_plain():
