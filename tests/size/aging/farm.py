@@ -109,6 +109,7 @@ def _add_workflows(app: App) -> None:
         await flow.gather(flow.call(app.tasks["echo"]), flow.call(short), flow.call_asyncio(echo))
         await flow.first(flow.sleep(YEAR_S), flow.shield(flow.call(echo)))
         await flow.wait_until(lambda: False, timeout=0.001)
+        await flow.sleep_until(flow.now())
         async with flow.lock(), flow.open_nursery() as nursery:
             nursery.start_soon(flow.signal, await flow.start(waiting), "go")
         with suppress(ValueError):

@@ -10,7 +10,7 @@ from tests.size.aging.installation import API_URL, repeats
 @repeats(
     Workflow="delay",
     Flow="""call call_asyncio start first gather shield sleep wait_until lock open_nursery signal
-    restart version with_options""",
+    restart version with_options sleep_until""",
     Nursery="start_soon",
 )
 def steps(site):
@@ -18,7 +18,7 @@ def steps(site):
 
 
 @repeats(
-    Workflow="start run with_labels",
+    Workflow="start run with_labels with_options",
     Run="result signal update query status cancel",
     Flow="wait_for answer on_signal query handlers_finished",
 )
@@ -33,6 +33,9 @@ def runs(site):
     with pytest.raises(RunEnded):
         run.signal("late")
     run.cancel()
+    again = waiting.with_options(if_exists="replace").start(name)
+    assert 1 == again.update("go", 1)
+    again.result()
 
 
 @repeats(

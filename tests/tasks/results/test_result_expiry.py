@@ -18,6 +18,7 @@ from leveret.tasks.results.queue import stream_queue
 from leveret.tasks.results.store import read_stored
 from leveret.tasks.sending.destinations import OutboxRow
 from leveret.tasks.transport.revocations import revoke
+from leveret.testing.environment import WallClock
 from leveret.testing.tasks import worker
 
 pytestmark = pytest.mark.usefixtures("_virtual_time")
@@ -212,6 +213,13 @@ async def test_a_chord_outlasts_result_expires_and_any_wait_of_its_tasks(leveret
             assert 23 == await result
 
 
+@pytest.fixture
+def _one_clock(monkeypatch, _virtual_time):
+    """Otherwise the node's clock is ahead by the real time that has passed before its start."""
+    monkeypatch.setattr(WallClock, "__call__", lambda _: int(clock.now().timestamp() * 1000))
+
+
+@pytest.mark.usefixtures("_one_clock")
 async def test_a_chord_whose_tasks_were_purged_is_deleted_much_later(
     leveret_broker, leveret_drops, caplog
 ):
