@@ -44,6 +44,8 @@ log = logging.getLogger("leveret.tasks.workflows")
 IfExists = Literal["replace", "cancel"]
 CANCEL_WAIT_S: Final = 30.0
 """How long a start waits for the clean-up of the run that it has cancelled."""
+RACE_COUNT_MAX: Final = 100
+"""How often a start that cancels may lose the free ID to another start, and try again."""
 FIRST_PAUSE_S: Final = 0.01
 PAUSE_MAX_S: Final = 0.5
 
@@ -67,6 +69,7 @@ class ChosenStart(StartWithChosenId):
         self._if_exists = if_exists
         self._holder_id: str | None = None
         """The ID of the start of the run that has the ID, if this start has looked."""
+        self._lost_race: RunExists | None = None
         super().__init__({**(outgoing.declare or {}), START_ARGUMENT: self._id})
         if if_exists:
             self[REPLACES_ARGUMENT] = True
@@ -103,7 +106,17 @@ class ChosenStart(StartWithChosenId):
         own = wire.decode(self._outgoing.properties, self._outgoing.body)
         if first is None or have_same_arguments(self._workflow, first, own):
             return None
-        return _refusal(self._run)
+        if self._if_exists != "cancel":
+            return _refusal(self._run)
+        self._lost_race = RunExists(
+            f"{_describe(self._run)} was started with other arguments at the same moment, so this "
+            "start did nothing. To cancel that run too, start again"
+        )
+        return self._lost_race
+
+    def may_repeat(self, error: RunExists, attempt: int) -> bool:
+        """Return whether to start again, because another start has taken the ID meanwhile."""
+        return error is self._lost_race and attempt < RACE_COUNT_MAX
 
     async def send_as_step(self, writer: RunWriter, *, awaits_result: bool) -> None:
         """Start the run from another one.

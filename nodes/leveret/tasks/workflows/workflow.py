@@ -82,7 +82,7 @@ from leveret.tasks.support.introspection import signature_of
 
 from . import messages
 from .address import RunAddress
-from .errors import pause_reason
+from .errors import RunExists, pause_reason
 from .flow import Flow, WorkflowDefinition
 from .following import RunStates
 from .limits import check_limits, limits_held_above, limits_of_run, read_limits_option
@@ -249,11 +249,16 @@ class Workflow[**P, T](WorkflowDefinition):
         """
         return self._start_once(self._start, self.run(id), args, kwargs)
 
-    def _start(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
+    def _start(self, run: Run[T], args: Any, kwargs: Any, attempt: int = 1) -> Run[T]:
         batch = self._prepare_start(run, args, kwargs)
-        if run._chosen_start is not None:
-            run._chosen_start.make_room()
-        destination_for(self.app).submit(self.app, batch, run)
+        if (chosen := run._chosen_start) is not None:
+            chosen.make_room()
+        try:
+            destination_for(self.app).submit(self.app, batch, run)
+        except RunExists as error:
+            if chosen is None or not chosen.may_repeat(error, attempt):
+                raise
+            return self._start(run, args, kwargs, attempt + 1)
         run._note_answer()
         return run
 
@@ -268,12 +273,17 @@ class Workflow[**P, T](WorkflowDefinition):
     async def _start_async(self, run: Run[T], args: Any, kwargs: Any) -> Run[T]:
         destination = destination_for(self.app)
 
-        async def start() -> Run[T]:
+        async def start(attempt: int = 1) -> Run[T]:
             await self.app._results.prepare_reply_to()
             batch = self._prepare_start(run, args, kwargs)
-            if run._chosen_start is not None:
-                await run._chosen_start.make_room_async()
-            await destination.submit_async(self.app, batch, run)
+            if (chosen := run._chosen_start) is not None:
+                await chosen.make_room_async()
+            try:
+                await destination.submit_async(self.app, batch, run)
+            except RunExists as error:
+                if chosen is None or not chosen.may_repeat(error, attempt):
+                    raise
+                return await start(attempt + 1)
             run._note_answer()
             return run
 
