@@ -103,6 +103,8 @@ class Job:
     is_terminate_sent: bool = False
     cancels: set[tuple[str, bool]] = field(default_factory=set)
     """The way and the `terminate` of each cancel that the broker has confirmed."""
+    is_refused: bool = False
+    """Whether sending it has raised, because its chosen ID was revoked before."""
     is_revoked_as_unknown: bool = False
     """Whether a step's ID was revoked after its end, when nothing leads from the ID to the run."""
     may_be_purged: bool = False
@@ -148,6 +150,10 @@ class Job:
 
     def check(self) -> None:
         """Add to `problems` what doesn't fit the call's end."""
+        if self.is_refused:
+            if self.follow_ups:
+                self.problems.add("wrong follow-ups have run")
+            return
         self._check_readers()
         self._check_cause()
         # Follow-ups go out before the result. Between the two, a crash lets a cancel or purge win.

@@ -24,6 +24,11 @@ def end_of(state):
     return state if state in ENDS else NO_END
 
 
+def end_of_run(state):
+    """Awaiting a cancelled run raises, as for a failed one, so all readers count it as such."""
+    return FAILURE if state == "CANCELLED" else end_of(state)
+
+
 async def awaited(result):
     try:
         await result
@@ -42,8 +47,12 @@ async def awaited_run(run):
     return SUCCESS if await awaited(run) == SUCCESS else FAILURE
 
 
+async def followed_run(run):
+    return end_of_run(await followed(run))
+
+
 async def status(run):
-    return end_of(await run.status_async())
+    return end_of_run(await run.status_async())
 
 
 async def listen(ends, name, read, result):
@@ -76,7 +85,7 @@ async def ask_page_of_runs(api, runs):
     rows = await api.get("/api/workflow-runs/%2F", count=str(len(runs)))
     listed = {row["run"]: row["state"] for row in rows}
     for id_, ends in runs.items():
-        ends["the page"] = end_of(listed[id_].replace("CANCELLED", FAILURE))
+        ends["the page"] = end_of_run(listed[id_])
 
 
 async def read_stream(channel, name):

@@ -12,7 +12,7 @@ import sys
 import time
 from collections import Counter, defaultdict
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
 from random import Random
@@ -32,13 +32,15 @@ from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.workflows.errors import RunEnded
 from tests.support.http_api import managed
 from tests.support.tasks.ids import counted_bytes
-from tests.tasks.kills import EPOCH, repeatable
+from tests.tasks.kills import repeatable
 from tests.tasks.workflows.lives import Life, current_life
 
 from . import jobs, readers
 from .blocking import LoopLink, run_in_real_time
 from .jobs import FAILURE, REVOKED, SUCCESS, Job
 
+EPOCH = datetime.fromtimestamp(1_800_000_000, UTC)
+"""The time of the nodes in memory. A chosen ID is free for a call made a day after its cancel."""
 JOB_COUNT = 40
 SENDING_S = 20
 QUIET_S = 16
@@ -211,9 +213,16 @@ class Scenario:
             job.next_id = f"run-{job.number}"
             run = await self.repeat(partial(self.app.order.start_async, job.next_id, job.number))
             self.listen(job.next_ends, "the caller's await", readers.awaited_run, run)
-            self.listen(job.next_ends, "the caller's follow", readers.followed, run)
+            self.listen(job.next_ends, "the caller's follow", readers.followed_run, run)
         else:
-            await self.app.call_async(self.signature(job))
+            try:
+                await self.app.call_async(self.signature(job))
+            except ValueError as error:
+                if not (job.is_cancel_sent and f"{job.id} was revoked" in str(error)):
+                    raise
+                job.is_refused = True
+                job.reach("ended")
+                return
             for name, app in ("the caller", self.app), ("an onlooker", self.onlooker):
                 for id_, ends in (job.id, job.ends), (job.next_id, job.next_ends):
                     if id_:
@@ -454,11 +463,13 @@ class Scenario:
         await self.restart_node(node)
         await readers.ask_page(self.here.nodes[node], "a new page", calls)
         await readers.ask_page_of_runs(self.here.nodes[node], runs)
-        for name, read in ("await", readers.awaited), ("follow", readers.followed):
+        for name, read, read_run in (
+            ("await", readers.awaited, readers.awaited_run),
+            ("follow", readers.followed, readers.followed_run),
+        ):
             app = self.make_app()
             async with app.open():
                 name = f"a new process's {name}"  # noqa: PLW2901
-                read_run = readers.awaited_run if read is readers.awaited else read
                 await readers.ask_all(
                     [(ends, name, read, app.AsyncResult(id_)) for id_, ends in calls.items()]
                     + [(ends, name, read_run, app.order.run(id_)) for id_, ends in runs.items()]
