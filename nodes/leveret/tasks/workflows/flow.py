@@ -292,6 +292,7 @@ class StepCaller:
         if kind == "function" and self._options.total_timeout_s is not None:
             step.opened_ms = self._replay.clock.begin_timeout_ms()
         step.borrowed_keys = self._borrow_keys(step, arguments.whole)
+        step.has_read_key = bool(key_name or step.borrowed_keys)
         value = await suspend_branch(step)
         subject = f"the result of step {step.step_id} ({name})"
         convert = partial(self._convert_result, step, target, subject)

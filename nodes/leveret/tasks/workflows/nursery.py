@@ -61,6 +61,7 @@ class Nursery:
         branch_id = f"{self._step_id}.{self._branch_count}"
         context = self._scheduler.inherit_context(starter.context)
         branch = Branch(branch_id, coroutine, context, self._on_branch_done, self._parent)
+        branch.has_siblings = True
         self._join.branches[branch] = None
         self._scheduler.start_branch(branch)
         if (
@@ -240,6 +241,7 @@ class BranchGroup:
         on_done = partial(self._on_branch_done, index)
         context = self._scheduler.inherit_context(self._parent.context)
         branch = Branch(f"{self._step_id}.{index + 1}", coroutine, context, on_done, self._parent)
+        branch.has_siblings = self._count > 1
         branch.was_cancelled = self._is_shielded  # a branch is cancelled only once
         self._join.branches[branch] = None
         self._scheduler.start_branch(branch)

@@ -88,6 +88,8 @@ class Step:
     key_name: str = ""
     """The name from which the step's idempotency key is derived."""
     borrowed_keys: str = ""
+    has_read_key: bool = False
+    """Whether the code has read `flow.key` for this call."""
     on_asyncio: bool = False
     opened_ms: int = 0
     """When the time for all attempts began. An operator's retry starts it again."""
@@ -137,6 +139,8 @@ class Branch:
     context: Context
     on_done: Callable[[Branch, Outcome[Any]], None]
     parent: Branch | None = None
+    has_siblings: bool = False
+    """Whether it may be one of several that a loop has started."""
     step_count: int = 0
     """How many steps the branch has started."""
     waiting_for: Step | NurseryJoin | None = None
@@ -395,6 +399,10 @@ class BranchScheduler:
                 return True
             branch = branch.parent
         return False
+
+    def branch_of(self, step: Step) -> Branch | None:
+        """Return the branch that waits for a step, or None if the step has ended."""
+        return self._branch_by_step_id.get(step.step_id)
 
     def awaiting_line(self, step: Step) -> str:
         """Return the file and line at which the user's code waits for an open step."""

@@ -1,9 +1,9 @@
 """Executes and records the open steps of a run.
 
-A function step writes only one history record, its result. Any other step is first recorded as
-begun. When the worker has read this record, it sends the step's task, child workflow or timer, and
-records that, too. So if it dies at any point, the next worker finds in the history what is left to
-do.
+A function step usually writes only one history record, its result. Any other step is first recorded
+as begun. When the worker has read this record, it sends the step's task, child workflow or timer,
+and records that, too. So if it dies at any point, the next worker finds in the history what is left
+to do.
 """
 
 from __future__ import annotations
@@ -62,6 +62,7 @@ from .address import RunAddress
 from .attempt import Attempt, FailureReporter, StepThreadRunner
 from .context import EARLIER_ATTEMPTS_HEADER
 from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, original_error
+from .key_order import needs_start_record
 from .reader import HistoryReader
 from .replay import Replay
 from .scheduler import Step
@@ -450,6 +451,9 @@ class StepExecutor:
         try:
             if (interruption := self._interruptions.pop(step, None)) is not None:
                 await self._writer.write_as_no_progress(interruption)
+            is_unrecorded = step.step_id not in self._history.steps
+            if is_unrecorded and needs_start_record(step, self._scheduler.branch_of(step)):
+                await self._writer.write(self._make_record(StepStarted, step))
             await self._run_attempt(step, self._attempts[step])
         finally:
             del self._attempts[step]

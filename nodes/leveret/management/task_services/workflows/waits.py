@@ -72,7 +72,8 @@ def waits_of(
     for step_id, first in open_steps.items():
         key = history.step_key(step_id)
         step = f"Step {step_id} waits for the"
-        if first.step_kind in {"task", "workflow"} and step_id not in sent:
+        is_running = first.step_kind == "function" and step_id not in times
+        if is_running or (first.step_kind in {"task", "workflow"} and step_id not in sent):
             has_work = True
         elif first.step_kind == "task":
             tasks.append((key, f"{step} task {first.name}"))
