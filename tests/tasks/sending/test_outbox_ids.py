@@ -1,10 +1,14 @@
 """The process that commits a call to an outbox waits for that call's result."""
 
+import asyncio
+
 import pytest
 from sqlalchemy import MetaData, create_engine
 from sqlalchemy.orm import Session
 
+from leveret.tasks import group
 from leveret.tasks.sqlalchemy import Outbox
+from leveret.tasks.workflows import RunExists
 from leveret.testing.blocking import broker
 from leveret.testing.tasks import worker
 from tests.support.waiting import WITHIN_S
@@ -17,6 +21,10 @@ def bill(app):
         for step in range(5):
             self.update_state(state="PROGRESS", meta=step)
         return amount
+
+    @app.workflow(name="invoice")
+    async def invoice(flow, amount):
+        return amount or await flow.wait_for("amount")
 
     with broker() as running, app, worker(app, running.url):
         yield bill
@@ -61,3 +69,33 @@ def test_a_rollback_keeps_the_earlier_result(bill, outbox, is_savepoint):
         session.commit()
 
     assert 10 == first.get(WITHIN_S)
+
+
+@pytest.mark.parametrize("amount", [10, 0], ids=["ended", "open"])
+def test_a_start_with_other_arguments_does_not_get_the_first_result(bill, outbox, amount):
+    invoice = bill.app.workflows["invoice"]
+
+    def commit(call):
+        with Session(outbox.engine) as session, session.begin():
+            result = outbox.call(session, call)
+        assert outbox.send_one()
+        return result
+
+    async def wait(result):
+        return await result
+
+    def start(amount):
+        return invoice.s(amount).set(task_id="invoice-7")
+
+    first, same = commit(start(amount)), commit(start(amount))
+    with pytest.raises(RunExists):
+        commit(start(20)).get(WITHIN_S)
+    with pytest.raises(RunExists):
+        asyncio.run(wait(commit(start(20))))
+    with pytest.raises(RunExists):
+        commit(group(bill.s(1), start(20))).get(WITHIN_S)
+    assert "FAILURE" == commit(start(20)).state
+    if not amount:
+        invoice.run("invoice-7").signal("amount", 10)
+
+    assert (10, 10, "SUCCESS") == (first.get(WITHIN_S), asyncio.run(wait(same)), same.state)

@@ -29,7 +29,7 @@ from leveret.amqp.state_machine import MESSAGE_SIZE_MAX
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol.histories import names
-from leveret.task_protocol.ids import new_id, process_tag
+from leveret.task_protocol.ids import id_text, new_id, process_tag
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.config.urls import split_urls
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -42,6 +42,7 @@ from leveret.tasks.protocol.batch import (
     ordered_groups,
 )
 from leveret.tasks.protocol.times import check_time
+from leveret.tasks.sending.canvas import leaf_tasks
 from leveret.tasks.sending.destinations import OutboxRow, destination_for
 from leveret.tasks.sending.earlier_cancels import revocable_keys
 from leveret.tasks.sending.labels import inherit_labels
@@ -55,6 +56,7 @@ from leveret.tasks.support import tenants
 from leveret.tasks.support.current import current_call
 
 from .caller import CallerContext
+from .start_results import with_start_checks
 from .stored import add_time_zones
 from .stored_messages import decode_batch, decode_request, encode_batch
 from .table import Skipped, Wanted
@@ -234,6 +236,7 @@ def serialize_call(
         if not parent.called_directly:
             call.options.update(root_id=parent.root_id, parent_id=parent.id)
     inherit_labels(call, destination_for(app).labels())
+    chosen_ids = {id_text(one.id) for one in leaf_tasks(call) if one.id}
     result = freeze(call, app, None)
     if result is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
@@ -272,7 +275,7 @@ def serialize_call(
         draft = own_drafts[stored[ID_KEY]] = Draft(deepcopy(call))
     _keep_context(stored[ID_KEY], batch)
     uncommitted = Uncommitted(draft, batch.own_ids or {}, stored[ID_KEY], groups)
-    return result, json.dumps(stored), uncommitted
+    return with_start_checks(result, batch.messages, chosen_ids), json.dumps(stored), uncommitted
 
 
 def _check_size(outgoing: OutgoingMessage) -> None:
