@@ -8,6 +8,7 @@ import trio
 
 from leveret.task_protocol.histories import records
 from leveret.tasks import App
+from leveret.tasks.beat import run_ids
 from leveret.tasks.exceptions import TimeoutError as BrokerTimeout
 from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.workflows import Cancelled, RunExists, second_starts
@@ -282,6 +283,29 @@ async def test_a_tick_is_skipped_while_the_last_run_is_open(office, autojump_clo
             await office.invoice.run("nightly").signal_async("paid")
             await trio.sleep(35)
     assert office.notes == [1, 1]
+
+
+async def test_a_tick_keeps_the_failed_runs_and_finds_an_open_one(app, autojump_clock, monkeypatch):
+    monkeypatch.setattr(run_ids, "IDS_PER_ENTRY", 3)
+    calls = []
+
+    async def report():
+        calls.append(None)
+        if len(calls) <= 4:
+            raise KeyError
+
+    @app.workflow(name="report")
+    async def daily(flow):
+        await flow.call(report)
+        await flow.wait_for("read")
+
+    entry = {"task": "report", "schedule": 10, "options": {"skip_if_open": True}}
+    app.conf.beat_schedule = {"daily": entry}
+    async with managed() as here, worker(app, here.cluster.url, beat=True):
+        await trio.sleep(95)
+        states = {one["run"]: one["state"] for one in await here.api.get(RUNS)}
+    assert states == {"daily": "FAILURE", "daily~2": "FAILURE", "daily~3": "RUNNING"}
+    assert len(calls) == 5
 
 
 @pytest.mark.slow

@@ -29,8 +29,6 @@ from leveret.client import ClientError, TimedOut, lowlevel
 from leveret.client.errors import is_permanent
 from leveret.common.backoff import Backoff
 from leveret.task_protocol import clock
-from leveret.task_protocol.histories.names import checked_history_queue_name
-from leveret.task_protocol.histories.run_states import ENDED_STATES
 from leveret.task_protocol.ids import id_text, new_id
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX, RESULT_STREAM
 from leveret.task_protocol.periodic import (
@@ -71,11 +69,11 @@ from leveret.tasks.support.async_bridge import run_in_thread
 from leveret.tasks.transport import unique_keys
 from leveret.tasks.transport.async_transport import declare_bound_queue
 from leveret.tasks.workflows.lock import NO_TIMEOUT_CONSUMER_ARGUMENTS
-from leveret.tasks.workflows.state_reader import find_state
 
 from .entries import LONG_AGO, PeriodicEntry
 from .lock import RETAKE_INTERVAL_S, hold_lock
 from .manual_runs import ManualRuns
+from .run_ids import choose_run_id
 from .scheduler import (
     INTERVAL_MAX_S,
     ScheduleEntry,
@@ -723,17 +721,15 @@ class Beat:
     async def _reuse_run_id(
         self, transport: AsyncTransport, entry: PeriodicEntry, call: Signature
     ) -> None:
-        """Give a tick's run the entry's name as its ID, so that any scheduler finds it."""
+        """Give a tick's run one of its entry's IDs, or skip the tick."""
         if not is_workflow(self.app, entry.task) or entry.options.get("task_id"):
             raise ImproperlyConfigured(
                 "skip_if_open needs a workflow, and an entry without task_id. For a task, use "
                 "@app.task(unique=True)"
             )
         headers = call.options.get("headers") or {}
-        run_id = tenants.scoped_id(tenants.for_call(headers), entry.name)
-        run = checked_history_queue_name(entry.task, run_id)
-        found = await transport.run_operation(partial(find_state, run))
-        if found is not None and found.start_id and found.state not in ENDED_STATES:
+        run_id = await choose_run_id(entry.task, entry.name, tenants.for_call(headers), transport)
+        if run_id is None:
             raise _Skipped("its last run is still open")
         call.options["headers"] = {**headers, RUN_ID_HEADER: run_id, REPLACES_HEADER: True}
 
