@@ -27,6 +27,7 @@ class GetRunState(msgspec.Struct, frozen=True, tag="run-state"):
     revokes_steps: if the run has been cancelled, first revoke its waiting tasks.
     record_id: if the run has ended, look for the record with this ID.
     reads_start: the reply's record is the run's start, instead of its end.
+    resent_id: first delete the kept copies of the wrong signals that this one has replaced.
     """
 
     queue: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
@@ -35,6 +36,7 @@ class GetRunState(msgspec.Struct, frozen=True, tag="run-state"):
     revokes_steps: bool = False
     record_id: str = ""
     reads_start: bool = False
+    resent_id: str = ""
 
 
 class RunState(msgspec.Struct, frozen=True, tag="run-state-ok"):

@@ -141,6 +141,36 @@ async def test_an_operator_sends_a_signal_again_after_a_fix(app, key):
         assert [] == await kept(here)
 
 
+@pytest.mark.parametrize("pause_s", [0, 5])
+async def test_a_corrected_signal_takes_only_its_own_copy_off_the_list(app, pause_s):
+    @app.workflow(name="order")
+    async def order(flow):
+        return await flow.wait_for("paid", as_type=int)
+
+    async with serving(app) as here:
+        run = await order.start_async("7")
+        for amount, key in ("x", "a"), ("y", "b"), ("z", "a"), (3, "a"):
+            await run.signal_async("paid", amount, key=key)
+            await trio.sleep(pause_s)
+        assert 3 == await run
+        assert [("order/7", "SignalSetAside", '"y"')] == await kept(here)
+
+
+async def test_a_repeat_that_is_wrong_again_stays_on_the_list(app):
+    @app.workflow(name="order")
+    async def order(flow):
+        return await flow.wait_for("paid", as_type=int)
+
+    async with serving(app) as here:
+        run = await order.start_async("7")
+        for amount in "xy":
+            await run.signal_async("paid", amount, key="a")
+            assert [("order/7", "SignalSetAside", f'"{amount}"')] == await kept(here)
+        await run.signal_async("paid", 3, key="a")
+        assert 3 == await run
+        assert "unread" not in await problems(here)
+
+
 async def test_a_discarded_signal_frees_its_key_for_later_repeats(app):
     @app.workflow(name="order")
     async def order(flow):

@@ -74,6 +74,11 @@ def kept_signal_id(queue_name: str) -> str:
     return queue_name.removeprefix(QUEUE_PREFIX)
 
 
+def kept_signal_label(start_id: str, signal_id: str) -> str:
+    """Return the text by which the failed calls tell a kept signal from the run's others."""
+    return repr({"signal": signal_id, "start": start_id})
+
+
 def progress_key(start_id: str) -> str:
     """Return the key of a run's reports. A later run with the same ID has another."""
     return idempotency_key(start_id, "", "progress")

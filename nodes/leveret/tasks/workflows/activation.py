@@ -801,10 +801,7 @@ class WorkflowActivation:
 
     async def _append_due_repeats(self) -> None:
         if repeats := self._history.take_due_repeats():
-            run = self._history_queue
-            await self._writer.send(
-                *(messages.history_and_wakeup_message(one, run) for one in repeats)
-            )
+            await kept_signals.append_repeats(self._writer, repeats)
 
     async def _store_replay_records(self) -> None:
         """Write the records that the replay has produced."""

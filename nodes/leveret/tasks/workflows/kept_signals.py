@@ -25,7 +25,7 @@ from leveret.tasks.transport.async_transport import AsyncTransport
 
 from . import messages
 from .errors import RunEnded, UnknownRun
-from .state_reader import check_receiver, find_state
+from .state_reader import check_receiver, find_state, withdraw_replaced
 from .writer import RunWriter, publish_confirmed
 
 log = logging.getLogger("leveret.tasks.workflows")
@@ -70,6 +70,13 @@ async def keep_set_aside(writer: RunWriter, refusals: Sequence[tuple[Signal, str
             if not one.reply_to
         ],
     )
+
+
+async def append_repeats(writer: RunWriter, repeats: Sequence[Signal]) -> None:
+    """Let repeats take the place of signals that were set aside, also among the failed calls."""
+    await writer.send(*(messages.history_and_wakeup_message(one, writer.run) for one in repeats))
+    for repeat in repeats:
+        await writer.run_operation(partial(withdraw_replaced, writer.run, repeat.id))
 
 
 async def send_again(writer: RunWriter, transport: AsyncTransport, kept: KeptSignal) -> None:
@@ -129,6 +136,7 @@ def _message(writer: RunWriter, kept: KeptSignal, error: Exception) -> OutgoingM
     shown = {
         "id": names.kept_signal_id(kept.run),
         "argsrepr": payload,
+        "kwargsrepr": names.kept_signal_label(kept.start_id or "", kept.signal_id),
         FAILURE_HEADER: describe_failure(workflow, error, ""),
     }
     name = failed_queue_name(names.wakeup_queue_name(workflow))

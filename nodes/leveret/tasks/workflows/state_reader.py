@@ -133,6 +133,11 @@ async def revoke_steps(run: str, channel: OperationChannel) -> None:
     await channel.request(GetRunState(run, revokes_steps=True), RunState)
 
 
+async def withdraw_replaced(run: str, resent_id: str, channel: OperationChannel) -> None:
+    """Have the broker delete the kept copy of the wrong signal that a repeat has replaced."""
+    await channel.request(GetRunState(run, resent_id=resent_id), RunState)
+
+
 def decode_end(stored: StoredState, conf: Configuration) -> TaskMeta | None:
     """Return a run's result, or None if a worker must send it in a form that this app accepts."""
     if (end := stored.end) is None:

@@ -1,4 +1,4 @@
-"""Takes a run's unread signals off the failed calls, once an operator lets it read them again.
+"""Takes a run's kept signals off the failed calls, once it can read them or their repeats.
 
 Its history still has them. If it ends without reading them again, its worker keeps new copies.
 """
@@ -23,45 +23,64 @@ from leveret.management.operations.workflows.history import load_history
 from leveret.task_protocol.bulk import BATCH_MAX
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.task_protocol.histories import names
+from leveret.task_protocol.histories.resent_signals import first_id
 
-_UNREAD = msgspec.to_builtins(FailureFilter(error="SignalUnread"))
+_UNREAD = FailureFilter(error="SignalUnread")
 
 
 @asynccontextmanager
 async def withdrawing_signals(context: NodeContext, run: Queue) -> AsyncIterator[None]:
     """Delete the copies that exist now, once the block has continued the run."""
-    sequences = await _find_copies(context, run)
+    found: list[int] = []
+    with suppress(OperationError):  # a copy that stays is only outdated
+        if _failed_queue(context, run) is not None:
+            count = len((await load_history(context, run)).unread_keys)
+            found = await _find_copies(context, run, _UNREAD, count)
     yield
+    await _remove(context, run, found)
+
+
+async def withdraw_replaced(context: NodeContext, run: Queue, resent_id: str) -> None:
+    """Delete the copy of a signal that was set aside, if this repeat has taken its place."""
+    with suppress(OperationError):
+        history = await load_history(context, run)
+        is_repeat = resent_id != first_id(resent_id) and history.has_record(resent_id)
+        if history.start is not None and is_repeat and resent_id not in history.set_aside:
+            label = names.kept_signal_label(history.start.id, first_id(resent_id))
+            wanted = FailureFilter(error="SignalSetAside", text=label)
+            await _remove(context, run, await _find_copies(context, run, wanted, BATCH_MAX))
+
+
+async def _find_copies(
+    context: NodeContext, run: Queue, wanted: FailureFilter, count: int
+) -> list[int]:
+    """Return the sequence numbers of up to `count` copies."""
+    found: list[int] = []
+    cursor: str | None = ""
+    if (failed := _failed_queue(context, run)) is None:
+        return []
+    while cursor is not None and len(found) < count:
+        batch, sequences = await call_queue_leader(
+            context,
+            failed,
+            select_local_failures,
+            queue="",
+            wanted=msgspec.to_builtins(wanted),
+            cursor=cursor,
+            limit=BATCH_MAX,
+            call_id=names.kept_signal_id(run.name),
+        )
+        found += sequences
+        cursor = batch.next
+    return found[max(len(found) - count, 0) :]  # the others are of an earlier run with this ID
+
+
+async def _remove(context: NodeContext, run: Queue, sequences: list[int]) -> None:
     if sequences and (failed := _failed_queue(context, run)) is not None:
         with suppress(OperationError):
             await call_queue_leader(
                 context, failed, remove_local_failures, sequences=sequences, destination=None
             )
-
-
-async def _find_copies(context: NodeContext, run: Queue) -> list[int]:
-    """Return the sequence numbers of the copies."""
-    found: list[int] = []
-    cursor: str | None = ""
-    with suppress(OperationError):  # a copy that stays is only outdated
-        if (failed := _failed_queue(context, run)) is None:
-            return []
-        count = len((await load_history(context, run)).unread_keys)
-        while cursor is not None and len(found) < count:
-            batch, sequences = await call_queue_leader(
-                context,
-                failed,
-                select_local_failures,
-                queue="",
-                wanted=_UNREAD,
-                cursor=cursor,
-                limit=BATCH_MAX,
-                call_id=names.kept_signal_id(run.name),
-            )
-            found += sequences
-            cursor = batch.next
-        del found[: max(len(found) - count, 0)]  # those are of an earlier run with this ID
-    return found
 
 
 def _failed_queue(context: NodeContext, run: Queue) -> Queue | None:

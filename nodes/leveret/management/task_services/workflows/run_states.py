@@ -45,6 +45,7 @@ from leveret.task_protocol.histories.records import (
     Start,
 )
 
+from .kept_signals import withdraw_replaced
 from .step_revocation import revoke_steps
 
 TAIL_RECORDS: Final = 8
@@ -80,6 +81,8 @@ class RunStateReader:
         """Return a run's state, or None if its history has no leader now."""
         if request.revokes_steps:
             await revoke_steps(self._context, queue)
+        if request.resent_id:
+            await withdraw_replaced(self._context, queue, request.resent_id)
         limit = self._limits.setdefault(queue.shard, trio.Semaphore(CONCURRENT_REQUESTS_MAX // 16))
         with suppress(OperationError):
             async with limit:
