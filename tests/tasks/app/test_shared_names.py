@@ -78,7 +78,7 @@ def test_an_added_entry_does_not_hide_a_configured_one():
         Beat(app)
 
 
-def service(url, feature, *, name="tasks", queue="shop", tasks=("report",), **settings):
+def service(url, feature, *, name="tasks", queue="shop", tasks=("report",), reads=None, **settings):
     app = App(name, broker=url, set_as_current=False, task_default_queue=queue, **settings)
     options = {
         "limit": {"limits": [app.limit("api", at_most=len(tasks))]},
@@ -93,7 +93,7 @@ def service(url, feature, *, name="tasks", queue="shop", tasks=("report",), **se
         async def order(flow):
             pass
 
-    return worker(app, url, beat=feature == "schedule")
+    return worker(app, url, beat=feature == "schedule", queues=reads or [queue])
 
 
 async def start(block):
@@ -117,6 +117,19 @@ async def test_another_service_is_refused_but_no_deployment(
         await start(shop(tasks=["report", "new", "newer"]))
         await start(shop(queue="billing", check_shared_names=False))
     await start(shop(queue="billing"))
+
+
+@pytest.mark.parametrize("feature", ["schedule", "unique", "workflow"])
+async def test_a_deployment_may_move_its_tasks_to_another_queue(
+    leveret_broker, autojump_clock, feature
+):
+    shop = partial(service, leveret_broker.url, feature)
+    async with shop(queue="celery"):
+        await start(shop(reads=["shop", "celery"]))
+    async with shop(reads=["shop", "celery"]):
+        await start(shop(queue="celery"))  # the way back
+        with is_refused("neither reads the other's queues"):
+            await start(shop(queue="billing", reads=["billing", "celery"]))
 
 
 @pytest.mark.parametrize("feature", ["schedule", "limit"])

@@ -7,6 +7,7 @@ because each of them consumes from the *roster*, a queue that stays empty.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Final
@@ -55,6 +56,7 @@ async def hold_names(
     *,
     is_worker: bool,
     is_scheduler: bool,
+    consumed_queues: Iterable[str] = (),
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Check a process's names, report that it has started, and defend them until cancelled.
@@ -62,7 +64,13 @@ async def hold_names(
     Raises:
         ImproperlyConfigured: another service uses one of the names.
     """
-    service = describe_service(app, process, is_worker=is_worker, is_scheduler=is_scheduler)
+    service = describe_service(
+        app,
+        process,
+        is_worker=is_worker,
+        is_scheduler=is_scheduler,
+        consumed_queues=consumed_queues,
+    )
     holder = _Holder(service, task_status)
     if not service.claims or not app.conf.check_shared_names:
         holder.start()

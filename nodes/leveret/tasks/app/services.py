@@ -6,6 +6,7 @@ nothing but the name can go into their keys. `name_check.py` refuses the second 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
@@ -47,12 +48,14 @@ class Service(msgspec.Struct, frozen=True):
 
     tasks: the names of its tasks and workflows.
     queues: those to which it sends them.
+    consumed_queues: those that it reads, if it is a worker.
     """
 
     process: str
     tasks: frozenset[str]
     queues: frozenset[str]
     claims: frozenset[Claim]
+    consumed_queues: frozenset[str] = frozenset()
 
     def objection_to(self, new: Service) -> str:
         """Return why a new process must not start beside this one, or ""."""
@@ -71,12 +74,18 @@ class Service(msgspec.Struct, frozen=True):
         )
 
     def _difference_from(self, new: Service) -> str:
-        """A deployment keeps at least one queue and one task."""
-        if self.queues.isdisjoint(new.queues):
-            return f"its tasks go to {_shown(self.queues)}, and these to {_shown(new.queues)}"
+        """A deployment keeps at least one task, and still sends to or reads one of the queues."""
+        if not (self._uses_queue_of(new) or new._uses_queue_of(self)):
+            return (
+                f"its tasks go to {_shown(self.queues)}, and these to {_shown(new.queues)}, and "
+                "neither reads the other's queues"
+            )
         if self.tasks and new.tasks and self.tasks.isdisjoint(new.tasks):
             return f"it has none of these tasks, but {_shown(self.tasks)}"
         return ""
+
+    def _uses_queue_of(self, other: Service) -> bool:
+        return not other.queues.isdisjoint(self.queues | self.consumed_queues)
 
 
 def _shown(names: frozenset[str]) -> str:
@@ -84,7 +93,14 @@ def _shown(names: frozenset[str]) -> str:
     return ", ".join(sorted(names)[:SHOWN_NAMES_MAX]) + more
 
 
-def describe_service(app: App, process: str, *, is_worker: bool, is_scheduler: bool) -> Service:
+def describe_service(
+    app: App,
+    process: str,
+    *,
+    is_worker: bool,
+    is_scheduler: bool,
+    consumed_queues: Iterable[str] = (),
+) -> Service:
     """Return what a process of an app tells the others."""
     tasks = {name: task for name, task in app.tasks.items() if not name.startswith("celery.")}
     calls = [(name, task.queue) for name, task in tasks.items()]
@@ -110,7 +126,7 @@ def describe_service(app: App, process: str, *, is_worker: bool, is_scheduler: b
             claims.add(Claim("worker", process))
     queues = {_queue_name(app, name, queue) for name, queue in calls or [("", app.routes.default)]}
     names = frozenset(name for name, _ in calls)
-    return Service(process, names, frozenset(queues), frozenset(claims))
+    return Service(process, names, frozenset(queues), frozenset(claims), frozenset(consumed_queues))
 
 
 def _queue_name(app: App, task: str, own_queue: object) -> str:

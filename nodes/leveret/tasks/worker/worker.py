@@ -322,7 +322,12 @@ class Worker(WorkerState):
             runnables: dict[str, Any] = {**self.app.tasks, **self.app.workflows}
             ordered = [name for name, runnable in runnables.items() if runnable.ordered_by]
             check_broker_keeps_order(transport.connection.capabilities, ordered)
-            hold = partial(hold_names, is_worker=True, is_scheduler=self._beat is not None)
+            hold = partial(
+                hold_names,
+                is_worker=True,
+                is_scheduler=self._beat is not None,
+                consumed_queues=[queue.name for queue in self.queues],
+            )
             await background.start(hold, self.app, transport.connection, self.hostname)
             for work in (
                 partial(self.events.run, heartbeat_s=self._heartbeat_s),
