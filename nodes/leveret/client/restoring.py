@@ -324,7 +324,9 @@ class Restorer:
                 value = _construct(kind, values)
             elif not is_done:
                 keyed = {fields[name].read_as: item for name, item in values.items()}
-                value = _validate(values["root"] if is_root else extra | keyed, kind, tag)
+                if not is_root:
+                    keyed = self._restore_extra(extra, tag, kind) | keyed
+                value = _validate(values["root"] if is_root else keyed, kind, tag)
         except ValueChanged:
             raise
         except ValidationError:
@@ -334,6 +336,14 @@ class Restorer:
         if self.keeps_fields and not is_root:
             refuse_lost_fields(sent, tag, value)
         return value
+
+    def _restore_extra(self, extra: dict[str, Any], tag: Tag, kind: Any) -> dict[str, Any]:
+        """Restore the values that a model keeps beside its fields."""
+        keeps_extra = getattr(kind, "model_config", {}).get("extra") == "allow"
+        tagged = {name: item for name, item in extra.items() if name in tag.fields}
+        if not (keeps_extra and tagged and may_use_new_form()):
+            return extra
+        return extra | self._restore_fields(tagged, tag, kind)
 
     def _restore_fields(
         self, values: dict[str, Any], tag: Tag, annotation: object

@@ -141,13 +141,16 @@ class Tagger:
         """Return the tag of a member or an instance. With `is_kept`, its plain data equals it."""
         kind: type = type(value)
         tag = class_tag(kind)
-        if not isinstance(value, Enum) and (fields := fields_of(kind)):
+        if not isinstance(value, Enum) and (fields := fields_of(kind)) is not None:
             tags = {
                 name: part
                 for name, field in fields.items()
                 if (part := self._field_tagger.describe(getattr(value, name, None)))
                 or field.is_excluded
             }
+            for name, item in (getattr(value, "__pydantic_extra__", None) or {}).items():
+                if name not in fields and (part := self._field_tagger.describe(item)):
+                    tags[name] = part
             given = getattr(value, "__pydantic_fields_set__", fields)
             unset = tuple(name for name in fields if name not in given)
             tag = Tag(tag.kind, tuple(tags.values()), (), tuple(tags), unset, tag.bases)
