@@ -345,6 +345,7 @@ def test_the_function_returns_none_or_an_outcome_for_each_item(app):
         {"acks_late": False},
         {"ordered_by": True},
         {"before_start": print},
+        {"keep_logs": True},
     ],
     ids=lambda option: next(iter(option)),
 )

@@ -38,7 +38,7 @@ GROUPS = {
         "retry_jitter": False,
     },
     "batch_size": {"batch_size": 2, "batch_wait": 0.5},
-    "before_start": {"before_start": do_nothing},
+    "before_start": {"before_start": do_nothing, "keep_logs": True},  # a batch refuses both
     "cluster_rate_limit": {"cluster_rate_limit": "1/s"},
     "expires": {"expires": 600},
     "fair_by": {"fair_by": customer_of},
@@ -71,7 +71,6 @@ GROUPS = {
         **dict.fromkeys(("track_called", "track_started", "keep_failed", "convert_values"), True),
         **dict.fromkeys(("apply_after_commit", "store_eager_result", "typing", "trail"), True),
         **dict.fromkeys(("send_events", "shared"), False),
-        "keep_logs": True,
         "Request": "leveret.tasks.worker.request:Request",
         "compression": "gzip",
         "delivery_mode": 2,

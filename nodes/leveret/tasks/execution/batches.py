@@ -32,6 +32,7 @@ log = logging.getLogger("leveret.tasks")
 SIZE_MAX: Final = 10_000
 _LIST_TYPES: Final = (list, MutableSequence, Sequence, Collection, Iterable, object, Any)
 _CONFLICTS: Final = {
+    "keep_logs": "a line may be about another customer's call. Read the worker's log instead",
     "ordered_by": "the broker delivers only one call of each key at a time",
     "pydantic": "it doesn't validate a list's items. Use convert_values=True instead",
 }
