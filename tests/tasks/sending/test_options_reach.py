@@ -1,6 +1,7 @@
 """The cases of "an option applies or is refused" that don't fit test_option_matrix.py."""
 
 import pytest
+import trio
 
 from leveret.tasks import App, chain, chord, group
 from leveret.tasks.beat import configured_entries
@@ -109,6 +110,93 @@ async def test_each_call_of_a_map_takes_its_own_route(app, leveret_worker, autoj
 
     async with leveret_worker(app, queues=["a", "b", "celery"]):
         assert ["a", "b"] == await (await where.map(["a", "b"]).send())
+
+
+@pytest.mark.parametrize("way", ["map", "starmap", "chunks"])
+async def test_each_call_of_a_map_is_retried(app, leveret_worker, autojump_clock, way):
+    attempts = []
+
+    @app.task(autoretry_for=(OSError,), default_retry_delay=1)
+    async def fetch(page):
+        attempts.append(page)
+        if attempts.count(page) < page:
+            raise OSError
+        return page
+
+    call, expected = {
+        "map": (fetch.map([1, 2]), [1, 2]),
+        "starmap": (fetch.starmap([(1,), (2,)]), [1, 2]),
+        "chunks": (fetch.chunks([(1,), (2,)], 2), [[1, 2]]),
+    }[way]
+    async with leveret_worker(app):
+        assert expected == await (await call.send())
+
+    assert [1, 2, 2] == sorted(attempts)
+
+
+@pytest.mark.parametrize(
+    ("options", "has_own_messages"),
+    [
+        ({}, False),
+        ({"max_retries": 1}, False),
+        ({"rate_limit": "1/s"}, True),
+        ({"rate_limit": "1/s", "ignore_result": True}, True),
+        ({"cluster_rate_limit": "1/s"}, True),
+        ({"fair_by": True}, True),
+        ({"acks_late": False}, True),
+        ({"keep_failed": False}, True),
+    ],
+    ids=str,
+)
+async def test_the_calls_of_a_map_get_messages_if_an_option_needs_them(
+    app, leveret_worker, autojump_clock, options, has_own_messages
+):
+    @app.task(bind=True, **options)
+    async def has_message(task, _page):
+        return not task.request.called_directly
+
+    async with leveret_worker(app):
+        assert [has_own_messages] * 2 == await (await has_message.map([1, 2]).send())
+
+
+async def test_a_map_with_own_messages_needs_no_results(app, leveret_worker):
+    app.conf.result_backend = None
+    ran, receiver = trio.open_memory_channel(2)
+
+    @app.task(autoretry_for=(OSError,))
+    async def fetch(page):
+        await ran.send(page)
+
+    async with leveret_worker(app):
+        await fetch.map([1, 2]).send()
+        assert {1, 2} == {await receiver.receive(), await receiver.receive()}
+
+
+@pytest.mark.parametrize("is_overridden", [False, True])
+@pytest.mark.parametrize("dialect", [dialects.LEVERET, dialects.CELERY], ids=["leveret", "celery"])
+async def test_a_retry_keeps_the_properties_of_its_call(
+    app, leveret_worker, monkeypatch, dialect, is_overridden
+):
+    class Wrapping(app.Task):
+        def apply_async(self, *args, **options):
+            return super().apply_async(*args, **options)
+
+    monkeypatch.setattr(dialects, "current", dialect)
+    given = {"app_id": "shop", "type": "order", "message_id": "letter", "timestamp": 1000}
+    seen = []
+
+    @app.task(bind=True, base=Wrapping if is_overridden else app.Task)
+    async def pay(task, attempt):
+        seen.append({name: task.request.properties.get(name) for name in given})
+        if attempt == 1:
+            raise task.retry(args=[2], countdown=0, type="again")
+
+    async with leveret_worker(app):
+        await (await pay.s(1).set(**given).send())
+
+    kept = seen[0] if dialect is dialects.LEVERET else dict.fromkeys(given)
+    assert all(seen[0].values())
+    assert [kept | {"type": "again"}] == seen[1:]
 
 
 def test_a_router_can_have_its_own_options(app, echo):

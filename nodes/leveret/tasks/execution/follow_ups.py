@@ -299,6 +299,9 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
         for one in captured.messages:
             if is_call(one):
                 (one.properties.headers or {}).update(order_headers)
+                for name, value in _kept_properties(app, request).items():
+                    if getattr(one.properties, name) is None:
+                        setattr(one.properties, name, value)
             keep_key(request, one.properties.headers or {})
             is_direct = not is_rerouted and one.routing_key == queue
             batch.messages.append(one._replace(exchange="", queue=None) if is_direct else one)
@@ -320,7 +323,7 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
 
 def _form_of_retry(app: App, request: Request, retry: Retry) -> dict[str, Any]:
     """Return the options for encoding a retry: its own, or else those that its call came with."""
-    form: dict[str, Any] = {}
+    form = _kept_properties(app, request)
     came = request.message_properties
     if came is not None and not app.routes.dialect.retry_forgets_encoding:
         form["compression"] = (came.headers or {}).get("compression")
@@ -329,6 +332,15 @@ def _form_of_retry(app: App, request: Request, retry: Retry) -> dict[str, Any]:
         if not (retry.has_new_data and came.content_type == "application/json"):
             form["serializer"] = came.content_type
     return form | {name: value for name, value in retry.options.items() if value is not None}
+
+
+def _kept_properties(app: App, request: Request) -> dict[str, Any]:
+    """Return the AMQP properties that a retry gets from its call."""
+    if app.routes.dialect.retry_forgets_encoding:
+        return {}
+    # A broker refuses a `user_id` that isn't the publisher's, and now the worker publishes.
+    names = set(PROPERTY_OPTIONS) - {"user_id"}
+    return {name: value for name, value in request.properties.items() if name in names}
 
 
 def _set_last_id(sig: Signature, id_: str) -> None:

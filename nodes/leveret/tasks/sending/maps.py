@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.tasks.config.call_options import TASK_ATTRIBUTE_OPTIONS
 from leveret.tasks.config.limits import limits_of
+from leveret.tasks.config.task_options import resolve_option
 
 from .defaults import call_defaults
 from .option_checks import check_routing_key
@@ -22,6 +23,11 @@ _PASSED_ON: Final = frozenset({*TASK_ATTRIBUTE_OPTIONS, "headers"}) - {"ignore_r
 """The options of a map that its calls get, if they need their own messages."""
 _PER_CALL: Final = frozenset({"time_limit", "soft_time_limit"})
 """The options of a task that would mean something else for many calls together."""
+_OF_MESSAGE: Final = (
+    *("acks_late", "acks_on_failure", "acks_on_timeout", "acks_on_failure_or_timeout"),
+    *("reject_on_worker_lost", "keep_failed", "keep_logs"),
+)
+"""The options of a task for which a map's own message follows the settings."""
 
 
 def with_options_of_its_task(app: App, call: Signature) -> Signature:
@@ -58,7 +64,12 @@ def needs_own_messages(
         return True
     if app.routes.dialect.routes_maps_as_their_task:
         return False
-    if task.time_limit or task.soft_time_limit:
+    if task.time_limit or task.soft_time_limit or task.autoretry_for or task.fair_by or task.pool:
+        return True
+    if resolve_option(task, "rate_limit", app.conf) or any(
+        resolve_option(task, name, app.conf) != resolve_option(None, name, app.conf)
+        for name in _OF_MESSAGE
+    ):
         return True
     if not app.conf.task_routes:
         return False
