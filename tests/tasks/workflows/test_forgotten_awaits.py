@@ -161,7 +161,29 @@ async def in_clean_up(flow):
         raise
 
 
-@pytest.mark.parametrize(("main", "result"), [(in_cycle, None), (in_clean_up, ValueError())])
+async def of_helper_in_variable(flow):
+    await helper(flow)
+    is_approved = helper(flow)  # forgotten
+    if is_approved:
+        await flow.call(step)
+
+
+async def of_local_helpers_in_list(flow):
+    async def pay(_amount):
+        await flow.call(step)
+
+    payments = []
+    for amount in range(2):
+        payments.append(pay(amount))  # forgotten  # noqa: PERF401
+
+
+@pytest.mark.parametrize(
+    ("main", "result"),
+    [
+        *((in_cycle, None), (in_clean_up, ValueError())),
+        *((of_helper_in_variable, None), (of_local_helpers_in_list, None)),
+    ],
+)
 def test_the_run_pauses_before_it_ends(main, result):
     with pytest.raises(Mismatch, match=f"py:{marked_line(main)} is never"):
         play(main, result=result)
@@ -207,10 +229,22 @@ async def after_own_error(flow):
 async def closed(flow):
     call = flow.call(step)
     call.close()
+    own_call = helper(flow)
+    own_call.close()
+
+
+async def handed_on(flow):
+    async def await_all(calls):
+        with suppress(ValueError):
+            for call in calls:
+                await call
+
+    calls = [helper(flow), helper(flow)]
+    await await_all(calls)
 
 
 @pytest.mark.parametrize("result", [None, ValueError()])
-@pytest.mark.parametrize("main", [one_by_one, with_limit, after_own_error, closed])
+@pytest.mark.parametrize("main", [one_by_one, with_limit, after_own_error, closed, handed_on])
 def test_steps_may_be_awaited_later_or_dropped_after_an_error(main, result):
     assert Value(None) == play(main, result=result).result
 

@@ -5,7 +5,8 @@ needless. So the coroutines of `flow` are kept here, and are judged at fixed poi
 branch that has built them waits, and when the run succeeds or restarts.
 
 Nobody sees a coroutine of the user's own helper being built. It counts only if the statement that
-builds it throws it away, which frees it at once, or if it is taken for its result.
+builds it throws it away, which frees it at once, if it is taken for its result, or if the function
+of a branch still holds it when it returns.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import dis
 import inspect
 import sys
 import warnings
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from itertools import pairwise, takewhile
@@ -22,6 +23,8 @@ from threading import get_ident
 from traceback import walk_stack
 from types import CodeType, FrameType
 from typing import Any, Final
+
+from outcome import Value
 
 from .errors import Mismatch
 
@@ -68,6 +71,8 @@ class ForgottenAwaits:
         self._new: list[_Built] = []
         self._kept: list[_Built] = []
         self._kept_max = 0
+        self._left_names: list[str] = []
+        """The names of the helpers' coroutines that a branch has freed by returning."""
         self._found: Mismatch | None = None
 
     def add(self, coroutine: AnyCoroutine, name: str, caller: FrameType, error_count: int) -> None:
@@ -78,11 +83,21 @@ class ForgottenAwaits:
 
     def add_dropped(self, coroutine: Any, frame: FrameType) -> None:
         """Note another coroutine, which Python has freed while it was executing `frame`."""
-        if self._found is None and _is_discarding(frame.f_code, frame.f_lasti):
+        if frame.f_code is Value.send.__code__:
+            self._left_names.append(coroutine.__name__)
+        elif self._found is None and _is_discarding(frame.f_code, frame.f_lasti):
             self._found = _mismatch(coroutine.__name__, frame.f_code, frame.f_lineno)
+
+    def find_at_return(self, branch: Any, error_count: int) -> Mismatch | None:
+        """Judge the helpers' coroutines that the coroutine of a branch has left behind."""
+        if not self._left_names or error_count or _awaits_later(code := branch.cr_code):
+            return None
+        calls = ((name, line) for name in self._left_names for line in _kept_calls(code, name))
+        return next((_mismatch(name, code, line) for name, line in calls), None)
 
     def find_at_wait(self, error_count: int) -> Mismatch | None:
         """Judge what a branch has built since its previous wait, before its next step begins."""
+        self._left_names.clear()
         if not self._new:
             return self._found
         waiting = [one for one in self._new if one.is_waiting]
@@ -230,6 +245,19 @@ def _awaits_later(code: CodeType) -> bool:
         one.opcode == _AWAIT and not one.arg and not before.opname.startswith("CALL")
         for before, one in pairwise(_instructions(code))
     )
+
+
+def _kept_calls(code: CodeType, name: str) -> Iterator[int]:
+    """Yield the lines in which a function calls something of this name, without `await`."""
+    starts = set()
+    for one, following in pairwise(_instructions(code)):
+        if one.positions is None or (line := one.positions.lineno) is None:
+            continue
+        start = line, one.positions.col_offset  # a call begins where its function does
+        if one.opname.startswith("LOAD_") and one.argval == name:
+            starts.add(start)
+        elif one.opname.startswith("CALL") and start in starts and following.opcode != _AWAIT:
+            yield line
 
 
 def _is_discarding(code: CodeType, offset: int) -> bool:

@@ -555,6 +555,8 @@ class BranchScheduler:
             try:
                 awaited = self._run_until_wait(branch, result)
             except StopIteration as end:
+                left = self._forgotten_awaits.find_at_return(branch.coroutine, len(self._errors))
+                self.pause_error = self.pause_error or left
                 self._finish_branch(branch, Value(end.value))
             except Exception as error:  # noqa: BLE001 - raised by the user's workflow
                 diagnostics.warn_if_from_asyncio(error)
