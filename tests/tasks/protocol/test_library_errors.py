@@ -1,5 +1,6 @@
 """Handlers can use the stored errors of libraries as they use the originals."""
 
+import decimal
 import http.client
 import io
 import pickle
@@ -9,6 +10,7 @@ import sys
 import urllib.error
 import xml.sax
 from collections import namedtuple
+from contextlib import closing
 from ipaddress import ip_address
 
 import celery
@@ -26,6 +28,7 @@ import yaml
 from leveret.tasks.execution.step_errors import step_error_to_dict
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.stored_errors import exception_from_dict, exception_to_dict
+from tests.support.tasks.databases import postgresql
 
 
 class Unreachable(Exception):
@@ -176,6 +179,8 @@ PARTS = {
     "httpx": (httpx_error, lambda e: (e.response.request.method, e.request.url.path)),
     "tornado": (tornado_error, lambda e: (e.response.headers["retry-after"], e.response.body)),
     "psycopg2": (psycopg2_error, lambda e: (e.pgcode, e.pgerror)),
+    "decimal": (lambda: raised(decimal.Decimal, "hay"), lambda e: (type(e), e.args)),
+    "decimal's text": (lambda: decimal.InvalidOperation("hay"), lambda e: e.args),
     "tenacity": (
         lambda: raised(tenacity.retry(stop=tenacity.stop_after_attempt(1))(int), "x"),
         lambda e: (e.last_attempt.exception().args, type(raised(e.reraise))),
@@ -189,6 +194,27 @@ def test_an_error_keeps_the_parts_that_handlers_read(make, read):
     for arrived in through_task(error), through_step(error), through_task(through_step(error)):
         assert isinstance(arrived, type(error))
         assert (str(error), read(error)) == (str(arrived), read(arrived))
+
+
+@pytest.mark.slow
+def test_psycopg2s_error_keeps_its_diagnostics():
+    def parts(error):
+        diag = error.diag
+        return type(error), str(error), diag.constraint_name, diag.message_detail, diag.column_name
+
+    insert = "create table hares (id int primary key); insert into hares values (1), (1)"
+    with (
+        postgresql() as folder,
+        closing(psycopg2.connect(host=folder, user="hare", dbname="postgres")) as connection,
+    ):
+        error = raised(connection.cursor().execute, insert)
+    wrapped = sqlalchemy.exc.IntegrityError(insert, None, error)
+
+    for arrive in through_task, through_step, lambda one: through_task(through_step(one)):
+        assert parts(error) == parts(arrive(error)) == parts(arrive(wrapped).orig)
+    assert "hares_pkey" == error.diag.constraint_name
+    assert through_task(psycopg2_error()).diag.constraint_name is None
+    assert type(error) is type(through_celerys_pickle(error))
 
 
 def test_urllibs_error_has_no_cookie_and_pretends_no_empty_body():

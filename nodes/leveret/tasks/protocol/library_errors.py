@@ -6,11 +6,13 @@ shows them.
 
 from __future__ import annotations
 
+import decimal
 import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
+from inspect import getattr_static, isgetsetdescriptor
 from io import BytesIO
 from operator import getitem
 from types import SimpleNamespace
@@ -18,7 +20,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit, urlunsplit
 
 from leveret.tasks.exceptions import reraise
-from leveret.tasks.support.public_data import is_lazy_text, peek, public_attributes
+from leveret.tasks.support.public_data import is_lazy_text, peek, public_attributes, safe_text
 
 from .http_stand_ins import METHOD_FIELD, REASON_FIELD, UnreadBody, make_headers, status_phrase
 
@@ -29,6 +31,7 @@ _SECRET_HEADER_PATTERN: Final = re.compile(
     re.IGNORECASE,
 )
 _CHARSET_PATTERN: Final = re.compile(r"charset=\"?([\w-]+)", re.IGNORECASE)
+_SIGNAL_PATTERN: Final = re.compile(r"<class 'decimal\.(\w+)'>")
 _AWS_ERROR_FIELDS: Final = {"Code", "Message", "Type", "QueryErrorCode", "BucketName", "Key"}
 _POSTGRES_FIELDS: Final = b"SVCMDHstcdn"
 """The protocol's letters for severity, code, message, detail, hint, and the objects' names."""
@@ -103,6 +106,8 @@ def error_attributes(error: BaseException, text: str) -> tuple[dict[str, Any], l
         read = info.get if isinstance(info, dict) else info.error_field
         public["_info"] = {letter: read(letter) for letter in _POSTGRES_FIELDS}  # for `diag`
         public["_encoding"] = peek(error, "_encoding")
+    if "psycopg2" in packages and "diag" not in public:
+        public |= _psycopg2_diagnostics(error)
     # A plural has no text until it gets its number.
     message: Any = public.get("message")
     params = public.get("params")
@@ -162,8 +167,32 @@ def _grpc_metadata(metadata: Any) -> tuple[tuple[str, object], ...]:
     return tuple((key, value) for key, value in metadata if not _SECRET_HEADER_PATTERN.search(key))
 
 
+def _psycopg2_diagnostics(error: Any) -> dict[str, StoredFields]:
+    """Return an error's `diag`, if a server has filled it. The error's text shows its values."""
+    diag = getattr(error, "diag", None)
+    if diag is None or diag.sqlstate is None:
+        return {}
+    names = (name for name in dir(diag) if not name.startswith("_"))
+    return {"diag": StoredFields(**{name: getattr(diag, name) for name in names})}
+
+
+class _Overridable:
+    """Wraps a read-only attribute of a class, so that an instance can have its own value."""
+
+    def __init__(self, original: Any) -> None:
+        self._original = original
+
+    def __get__(self, instance: object, owner: type | None = None) -> object:
+        return self._original.__get__(instance, owner)
+
+
 def set_field(target: Any, name: str, value: object) -> None:
     """Set an attribute of a rebuilt object, without running its `__setattr__`."""
+    if name == "diag" and "psycopg2" in _packages(type(target)):
+        # It only reads a server's reply. A subclass would change the error's type.
+        member = getattr_static(type(target), name, None)
+        if isgetsetdescriptor(member):
+            type(target).diag = _Overridable(member)
     if name not in _PSYCOPG2_FIELDS or "psycopg2" not in _packages(type(target)):
         object.__setattr__(target, name, value)
     else:  # they are read-only, and this sets them all
@@ -182,6 +211,8 @@ def restore_library_objects(error: Any) -> None:
             pairs = peek(error, f"_{name}")
             if type(pairs) is tuple:
                 setattr(error, f"_{name}", aio.Metadata(*pairs))
+    if "decimal" in packages:
+        _restore_signals(error)
     if "urllib" in packages and "hdrs" in vars(error):
         _restore_urllib(error)
     if "tenacity" in packages and type(attempt := peek(error, "last_attempt")) is StoredFields:
@@ -193,6 +224,14 @@ def restore_library_objects(error: Any) -> None:
     if "googleapiclient" in packages and httplib2 and type(peek(error, "resp")) is dict:
         error.resp = httplib2.Response(error.resp)
         error.resp.reason = status_phrase(error.resp.status)
+
+
+def _restore_signals(error: Any) -> None:
+    """Give an error of `decimal` its list of classes, of which only the text is stored."""
+    text = safe_text(error).replace('"', "")
+    signals = [getattr(decimal, name, None) for name in _SIGNAL_PATTERN.findall(text)]
+    if signals and str(signals) == text:
+        error.args = (signals,)
 
 
 def _restore_urllib(error: Any) -> None:
