@@ -162,3 +162,18 @@ def test_a_real_worker_names_the_tasks_whose_queues_it_does_not_read(shop):
     assert "mails, the queue of mail.send." in banner()
     assert "reports, the queue of render." in banner()
     assert "not read" not in banner(queues=["celery", "mails", "reports"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sleep", [time.sleep, asyncio.sleep])
+async def test_a_slow_step_does_not_time_out_on_trio(leveret_worker, autojump_clock, shop, sleep):
+    @shop.workflow(name="slow")
+    async def slow(flow):
+        careful = flow.with_options(timeout=10)
+        await (careful.call if sleep is time.sleep else careful.call_asyncio)(sleep, 2)
+        return "done"
+
+    async with leveret_worker(shop) as worker:
+        run = await slow.send()
+        await worker.advance_time_async(60)
+        assert await run == "done"

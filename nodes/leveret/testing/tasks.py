@@ -37,6 +37,7 @@ from .brokers import broker
 from .patches import replaced
 from .skipping_clock import SkippingClock
 from .trio_thread import TrioThread
+from .virtual_time import real_jobs
 from .worker_under_test import WorkerUnderTest
 from .workflows import Kill, killing
 
@@ -47,23 +48,30 @@ The wait is limited because the thread may only be sleeping."""
 _TEST_CODE: Final = re.compile(r"(\b|_|conf)tests?[._]|<locals>")
 
 
+@asynccontextmanager
+async def _holding_clock(held_s: float) -> AsyncGenerator[None]:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait_all_tasks_blocked, held_s)
+        real_jobs.add(nursery)
+        try:
+            yield
+        finally:
+            real_jobs.discard(nursery)
+        nursery.cancel_scope.cancel()
+
+
 async def _run_in_thread_holding_clock[T](
     function: Callable[..., T], *args: object, held_s: float = HELD_S, **options: object
 ) -> T:
     """Run a function in a thread, and stop the virtual clock from jumping while it runs."""
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(wait_all_tasks_blocked, held_s)
-        value = await trio.to_thread.run_sync(function, *args, **options)  # type: ignore[arg-type]
-        nursery.cancel_scope.cancel()
-    return value
+    async with _holding_clock(held_s):
+        return await trio.to_thread.run_sync(function, *args, **options)  # type: ignore[arg-type]
 
 
 async def _wait_holding_clock(event: trio.Event) -> None:
     """Wait for a coroutine on asyncio, and stop the virtual clock from jumping while it runs."""
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(wait_all_tasks_blocked, HELD_S)
+    async with _holding_clock(HELD_S):
         await event.wait()
-        nursery.cancel_scope.cancel()
 
 
 def worker(

@@ -11,7 +11,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 import trio
-from trio.testing import MockClock
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.client.loops.trio_loop import TrioLoop
 from leveret.task_protocol import clock
@@ -40,6 +40,9 @@ WORK_TIMEOUT_S: Final = 60.0
 """For how many real seconds `advance` waits for work that makes no progress."""
 MARGIN_S: Final = 0.001
 """Timers are rounded to milliseconds."""
+
+real_jobs: Final[set[trio.Nursery]] = set()
+"""One item for each job that runs in a thread or on asyncio, and so takes real time."""
 
 
 class VirtualTime:
@@ -130,6 +133,9 @@ class VirtualTime:
         backlog = Backlog()
         changed_s = time.monotonic()  # noqa: TID251 - a virtual clock doesn't wait for threads
         while look_count < (BLOCKED_LOOKS if backlog.has_due_messages else IDLE_LOOKS):
+            if real_jobs:  # or the looks would outrun them, and use up their time-outs
+                with trio.move_on_after(LOOK_INTERVAL_S):
+                    await wait_all_tasks_blocked(LOOK_INTERVAL_S)
             await trio.sleep(LOOK_INTERVAL_S)
             before = backlog
             backlog = await self._read_backlog()
