@@ -77,17 +77,20 @@ async def hold_names(
         return
     backoff = retry_backoff(RETRY_DELAY_MAX_S)
     for attempt in count(1):
+        is_refused = False
         try:
             async with connection.channel(confirms=False) as channel:
                 await holder.serve(channel)
         except* ClientError as errors:
             if is_closed(connection):
                 raise
-            is_final = attempt == START_ATTEMPTS_MAX or errors.subgroup(AccessRefused)
-            if is_final and not holder.has_started:
+            is_refused = errors.subgroup(AccessRefused) is not None
+            if is_refused or (attempt == START_ATTEMPTS_MAX and not holder.has_started):
                 reason = errors.exceptions[0]
                 log.warning("could not ask whether another service uses the same names: %s", reason)
                 holder.start()
+        if is_refused:  # each attempt would leave an inbox, and a warning in the broker's log
+            return
         await trio.sleep(backoff.next())
 
 

@@ -168,10 +168,10 @@ async def serve_control_requests(
     """Consume and answer remote-control requests, until cancelled."""
     exchange = requests_of(worker.app.conf)
     await channel.declare_exchange(exchange, "fanout", durable=False)
-    # RabbitMQ refuses a transient queue unless it is exclusive.
+    # RabbitMQ refuses a transient queue unless it is exclusive. Such a queue needs a new name,
+    # because this worker's lost connection may hold the last one.
     is_exclusive = not lowlevel.capabilities_of(channel).is_leveret
-    # A worker of the same name, or this one's lost connection, would take some of the requests.
-    name = f"{worker.hostname}.{new_id()}.{exchange}"
+    name = f"{worker.hostname}.{new_id() if is_exclusive else worker.instance_id}.{exchange}"
     await channel.declare_queue(
         name,
         durable=False,

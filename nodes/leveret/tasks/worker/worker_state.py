@@ -11,6 +11,7 @@ from typing import Any
 import trio
 
 from leveret.client import Message
+from leveret.task_protocol.ids import new_id
 from leveret.tasks import signals
 from leveret.tasks.app import App
 from leveret.tasks.app.task import Task
@@ -65,6 +66,8 @@ class WorkerState:
     ) -> None:
         self.app = app
         self.hostname = hostname
+        self.instance_id = new_id()
+        """Tells this worker from others with its name."""
         self.queues = queues
         self.concurrency = concurrency
         self.registry = RequestTracker()
