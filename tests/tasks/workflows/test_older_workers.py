@@ -13,6 +13,7 @@ WITHIN_S = 120
 SHOP = """
 import os
 from contextvars import ContextVar
+from enum import Enum
 from leveret.tasks import App
 from leveret.tasks.workflows import Cancelled, current_step
 
@@ -57,6 +58,24 @@ async def late(flow, passes_time):
     flow.query(lambda: first)
     await flow.wait_for("go")
     return first, await flow.call(keep, flow.key)
+
+class Plan(str, Enum):
+    OLD = "old"
+    NEW = "new"
+
+@app.workflow(name="account")
+async def account(flow):
+    return [await flow.wait_for("ping"), await flow.wait_for("ping")]
+
+@app.workflow(name="notify")
+async def notify(flow):
+    await flow.with_options(id=Plan.OLD).start(account)
+    await flow.signal(account.run(Plan.OLD), "ping", 1, key=Plan.OLD)
+    flow.query(lambda: True)
+    await flow.wait_for("go")
+    await flow.signal(account.run(Plan.OLD), "ping", "repeat", key=Plan.OLD)
+    await flow.signal(account.run(Plan.OLD), "ping", 2)
+    return (await flow.with_options(id=Plan.NEW).start(account)).id
 """
 
 
@@ -124,3 +143,15 @@ def test_an_old_worker_continues_a_new_run_unless_it_would_give_a_step_another_t
 
     assert seen == [first for first, _ in results]
     assert all(expected == key for _, (expected, key) in results)
+
+
+@pytest.mark.slow
+def test_a_run_keeps_the_texts_of_the_ids_and_keys_that_it_has_used(shop):
+    workflows, worker = shop
+    with worker("old"):
+        run = workflows["notify"].delay()
+        state_before_signal(run)
+    with worker("new"):
+        run.signal("go")
+        assert "new" == run.result(WITHIN_S)
+        assert [1, 2] == workflows["account"].run("Plan.OLD").result(WITHIN_S)

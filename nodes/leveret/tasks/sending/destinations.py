@@ -79,6 +79,10 @@ class Destination(StateDestination):
 
     # Before a message is built
 
+    def kept_id[T](self, id_: T) -> T | str:
+        """Return a run's ID, or the text that the calling code has had for it before."""
+        return id_
+
     def call_once[T](
         self, app: App, call: Signature, send: Callable[[], T], *arguments: object
     ) -> T:

@@ -10,7 +10,7 @@ import json
 import math
 from collections.abc import Awaitable, Callable
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import DirectSend
@@ -21,10 +21,15 @@ from leveret.tasks.sending.destinations import Destination
 from leveret.tasks.sending.signature import Signature
 
 from . import calls, diagnostics
+from .errors import RunExists
 from .scheduler import BranchScheduler
+from .stored.id_texts import IdTexts
 
 if TYPE_CHECKING:
     from leveret.tasks import App
+
+_REFUSAL: Final = "run exists"
+"""The only key in the record of a start that has raised `RunExists`. Its value is the reason."""
 
 
 class _BrokerForRun(Destination):
@@ -58,10 +63,15 @@ class DirectSends(_BrokerForRun):
         self._scheduler = scheduler
         self._on_change = on_change
         self._counts: dict[str, int] = {}
+        self._id_texts = IdTexts(scheduler.follows_current_rules)
 
     def tenant(self) -> str:
         """Return the tenant of the run. The worker's own thread has none."""
         return self._history.tenant
+
+    def kept_id[T](self, id_: T) -> T | str:
+        """An open run goes on addressing the runs that it has addressed before."""
+        return self._id_texts.kept(id_)
 
     async def run_async[T](self, send: Callable[[], Awaitable[T]], blocking: Callable[[], T]) -> T:
         """A workflow's code can await only its steps."""
@@ -101,13 +111,23 @@ class DirectSends(_BrokerForRun):
         if (record := self._history.direct_sends.get(key)) is not None:
             if record.arguments != digest and self._must_match(record):
                 self._on_change(name, record)
-            return load(json.loads(record.body))
+            recorded = json.loads(record.body)
+            if isinstance(recorded, dict) and _REFUSAL in recorded:
+                raise RunExists(recorded[_REFUSAL])
+            return load(recorded)
         if not self.may_send:
             return load(None)
-        result = _BrokerForRun(self._history).run(send)
-        body = json.dumps(dump(result), default=str).encode()
-        self.unstored.append(DirectSend(key=key, arguments=digest, body=body))
+        try:
+            result = _BrokerForRun(self._history).run(send)
+        except RunExists as error:  # the other run may be gone when this one is replayed
+            self._record(key, digest, {_REFUSAL: str(error)})
+            raise
+        self._record(key, digest, dump(result))
         return result
+
+    def _record(self, key: str, digest: str, outcome: object) -> None:
+        body = json.dumps(outcome, default=str).encode()
+        self.unstored.append(DirectSend(key=key, arguments=digest, body=body))
 
     def _must_match(self, record: DirectSend) -> bool:
         # A retry may renew a `flow.key` in the arguments, and a query runs outside any branch.

@@ -247,7 +247,7 @@ class StepCaller:
         key: the other run ignores the signal if anybody has sent it one with this name and key.
         """
         self._check_options("signal", name)
-        keyword = {} if key is None else {"key": key_text(key)}
+        keyword = {} if key is None else {"key": key_text(self._replay.direct_sends.kept_id(key))}
         call = self._snapshot(run.signal, (name, payload), keyword)
         digests = calls.arguments_text(partial(call, run.id)).digests()
         await self._await_step("send", f"signal {name}", call=call, arguments=digests)
@@ -470,8 +470,7 @@ class Flow(StepCaller):
             backoff_max_s=100 * backoff_s if backoff_max is None else to_seconds(backoff_max),
             retry_on=retry_on,
             never_retry_on=never_retry_on,
-            run_id="" if id is None else run_id_text(id),
-            stored_run_id="" if id is None else str(id),
+            run_id="" if id is None else run_id_text(self._replay.direct_sends.kept_id(id)),
             name=name,
             accepts_changed_arguments=accept_changed_arguments,
         )

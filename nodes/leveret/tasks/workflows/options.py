@@ -93,8 +93,6 @@ class StepOptions:
     retry_on: ErrorClasses = Exception
     never_retry_on: ErrorClasses = ()
     run_id: str = ""
-    stored_run_id: str = ""
-    """The same ID as 2.0.0 has recorded it, which differs for an enum, for example."""
     name: str = ""
     accepts_changed_arguments: bool = False
 

@@ -465,8 +465,7 @@ class Replay:
         if not histories.checks_arguments(self.history, record):
             return True
         unscoped = tenants.unscoped_id(self.history.tenant, record.child)
-        options = step.options
-        return not {options.run_id, options.stored_run_id}.isdisjoint({record.child, unscoped})
+        return step.options.run_id in {record.child, unscoped}
 
     def _report_changed_send(self, name: str, record: DirectSend) -> None:
         if not histories.checks_arguments(self.history, record):

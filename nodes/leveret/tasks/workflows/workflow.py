@@ -342,7 +342,8 @@ class Workflow[**P, T](WorkflowDefinition):
 
     def run(self, id: RunId) -> Run[T]:  # noqa: A002 - as above
         """Return the run with this ID, which may have been started anywhere."""
-        return Run(self, run_id_text(id), destination_for(self.app).tenant())
+        destination = destination_for(self.app)
+        return Run(self, run_id_text(destination.kept_id(id)), destination.tenant())
 
     def _new_run(self) -> Run[T]:
         return Run(self, new_untagged_id(), destination_for(self.app).tenant(), is_generated=True)
@@ -483,6 +484,11 @@ class Workflow[**P, T](WorkflowDefinition):
     ) -> Run[T]:
         chosen_id = None if run._address.is_generated else run.id
         destination = destination_for(self.app)
+        if self._if_exists == "cancel" and not destination.is_broker:
+            raise TypeError(
+                f"{self.name}: this start can't wait for the end of a cancelled run. In a "
+                "workflow, pass the workflow to flow.with_options(id=…).start"
+            )
         started = destination.send_once(
             self.name,
             (chosen_id, args, kwargs),
