@@ -5,10 +5,12 @@ from datetime import date
 from decimal import Decimal
 from enum import Enum
 
+import msgspec
 import pydantic
 import pytest
 
 from leveret.tasks import App
+from leveret.tasks.protocol.error_state import error_from_state, error_state
 
 
 class State(Enum):
@@ -57,3 +59,14 @@ def test_extra_fields_keep_their_types(sent, caplog):
     take.delay(sent, sent).get()
     assert [sent, sent] == received
     assert "doesn't arrive exactly" not in caplog.text
+
+
+class Refusal(msgspec.Struct, frozen=True, kw_only=True):
+    state: State
+
+
+@pytest.mark.parametrize("detail", [Event(number=1, **EXTRA), Refusal(state=State.DECLINED)])
+def test_an_exception_keeps_a_whole_model_or_struct(detail):
+    error = ValueError("refused")
+    error.detail = detail
+    assert detail == error_from_state(error_state(error)).detail

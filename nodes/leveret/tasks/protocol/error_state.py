@@ -20,6 +20,8 @@ from pathlib import Path, PurePath
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
+import msgspec
+
 from leveret.client.imported_classes import find_class, find_subclass
 from leveret.tasks.support import public_data
 from leveret.tasks.support.public_data import DEPTH_MAX, peek, safe_text
@@ -425,6 +427,10 @@ def _unpack(packed: Any) -> Any:
 def _unpack_object(kind: Any, fields: dict[str, Any]) -> object:
     if hasattr(kind, "model_construct"):
         return kind.model_construct(**{name: _unpack(one) for name, one in fields.items()})
+    # A struct can't be made without its constructor, and `__post_init__` might change a field.
+    is_struct = isinstance(kind, msgspec.StructMeta) and not hasattr(kind, "__post_init__")
+    if is_struct and fields.keys() == set(kind.__struct_fields__):
+        return kind(**{name: _unpack(one) for name, one in fields.items()})
     value = object.__new__(kind) if dataclasses.is_dataclass(kind) else StoredFields()  # type: ignore[arg-type]
     _set_attributes(value, fields)
     return value

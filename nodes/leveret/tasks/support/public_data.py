@@ -107,7 +107,7 @@ def attributes(value: object) -> dict[str, Any]:
 
 def public_attributes(value: object) -> tuple[dict[str, Any], list[str]]:
     """Return the public attributes of an exception or a data class, and the names of the others."""
-    everything = attributes(value)
+    everything = attributes(value) | (peek(value, "__pydantic_extra__") or {})
     kind = type(value)
     hidden = {name for name in everything if str(name).startswith("_")} - {"__notes__"}
     if hidden:
