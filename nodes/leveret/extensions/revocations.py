@@ -87,6 +87,8 @@ class LookedUp(msgspec.Struct, tag="looked-up-revocations"):
     """The reply to `LookUp`: for each key, the time in seconds since 1970, or 0."""
 
     times: list[int]
+    exact_times: list[float] = []
+    """The same times with their milliseconds. A node of release 2.0 leaves them out."""
 
 
 class ListHashes(msgspec.Struct, tag="list-revoked-hashes"):

@@ -11,15 +11,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.client import AccessRefused
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import is_generated_id, is_own_id
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
 from leveret.task_protocol.revocations import STAMPS_HEADER, applies, stamp_keys
+from leveret.tasks import states
 from leveret.tasks.config import dialects
+from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import CALLED_AT_HEADER
+from leveret.tasks.protocol.stored_errors import exception_to_dict
+from leveret.tasks.results.handles import AsyncResult
 from leveret.tasks.support.lru_cache import LRUCache
 from leveret.tasks.transport.revocations import look_up
 
@@ -35,6 +39,8 @@ if TYPE_CHECKING:
 REMEMBERED_KEYS_MAX: Final = 10_000
 CLOCK_MARGIN_S: Final = 600
 """A sender refuses a key for this much longer than workers discard its calls."""
+CLOCK_ROUNDING_S: Final = 0.005
+"""How far a broker's clock may lag on the same machine. To store a cancel takes longer."""
 
 type Keys = Mapping[str, str]
 """What to call each key in an error, by the key."""
@@ -50,9 +56,13 @@ class EarlierCancels:
         """Remember what this process has just revoked."""
         self._own.update(dict.fromkeys(keys, clock.now().timestamp()))
 
+    def own_times(self, keys: Iterable[str]) -> dict[str, float]:
+        """Return when this process has revoked each of these keys, or 0."""
+        return {key: self._own.get(key, 0) for key in keys}
+
     def check_own(self, keys: Keys) -> None:
         """Raise ValueError if this process has revoked one of these keys."""
-        _refuse_revoked(keys, {key: self._own.get(key, 0) for key in keys})
+        _refuse_revoked(keys, self.own_times(keys))
 
     async def check(self, keys: Keys, channel: OperationChannel) -> None:
         """Raise ValueError if anybody has revoked one of these keys."""
@@ -76,11 +86,49 @@ def revocable_keys(app: App, call: Signature) -> Keys:
     return keys
 
 
-def check_committed(app: App, batch: OutgoingBatch) -> None:
-    """Raise ValueError if an outbox's call was made after its cancel.
+class CallNote(NamedTuple):
+    """What an outbox's row must remember, because the messages of its first tasks don't say it."""
+
+    keys: Keys
+    called_ms: int
+    result_id: str | None
+
+
+def note_call(keys: Keys, batch: OutgoingBatch, result: object) -> CallNote | None:
+    """Return the note for an outbox's call with these `revocable_keys`, if it needs one."""
+    if not (keys or _keys_in(batch)[0]):
+        return None
+    result_id = result.id if isinstance(result, AsyncResult) else None
+    return CallNote(keys, int(clock.now().timestamp() * 1000), result_id)
+
+
+def check_committed(app: App, batch: OutgoingBatch, note: CallNote | None) -> None:
+    """Raise ValueError if an outbox's call was made after its cancel, and store that as its result.
 
     Clocks decide only whether it is reported as an error, or as revoked. It runs in neither case.
     """
+    keys, called_s = _keys_in(batch)
+    if note is not None:
+        keys |= note.keys
+        called_s = note.called_ms / 1000
+    if not keys:
+        return
+    times = app._transports.for_thread().run_operation(partial(_revocation_times, keys))
+    # A program that cancels its own call must get no error, even if the broker's clock is behind.
+    own_times = app._sender.cancels.own_times(keys)
+    if called_s <= max(*times.values(), *own_times.values(), 0) + CLOCK_ROUNDING_S:
+        return
+    try:
+        _refuse_revoked(keys, times, called_s)
+    except ValueError as error:
+        if app.has_results and note and note.result_id and note.result_id not in times:
+            with suppress(OperationalError):  # the row must get its error in any case
+                app._results.store(note.result_id, exception_to_dict(error), states.FAILURE)
+        raise
+
+
+def _keys_in(batch: OutgoingBatch) -> tuple[dict[str, str], float]:
+    """Return the revocable keys and the time of built messages. `apply_async` may have set keys."""
     keys: dict[str, str] = {}
     called_s = 0
     for outgoing in () if dialects.current.discards_calls_after_cancel else batch.messages:
@@ -89,10 +137,7 @@ def check_committed(app: App, batch: OutgoingBatch) -> None:
             called_s = headers[CALLED_AT_HEADER]
             is_chosen = CALL_NUMBER_HEADER in headers or not is_generated_id(headers["id"])
             keys |= _keys_of(headers["id"] if is_chosen else None, headers.get(STAMPS_HEADER) or {})
-    if keys:
-        times = app._transports.for_thread().run_operation(partial(_revocation_times, keys))
-        if all(called_s > revoked_s for revoked_s in times.values()):
-            _refuse_revoked(keys, times, called_s)
+    return keys, called_s
 
 
 def _keys_of(id_: str | None, stamps: Mapping[str, object]) -> dict[str, str]:
@@ -102,7 +147,7 @@ def _keys_of(id_: str | None, stamps: Mapping[str, object]) -> dict[str, str]:
     return keys
 
 
-async def _revocation_times(keys: Keys, channel: OperationChannel) -> dict[str, int]:
+async def _revocation_times(keys: Keys, channel: OperationChannel) -> dict[str, float]:
     with suppress(AccessRefused):  # a caller needs no permission to read cancels
         times = await look_up(channel, keys)
         channel.is_reusable = True

@@ -85,13 +85,14 @@ def _split_stamps(stamps: Mapping[str, object], bytes_max: int) -> Iterator[dict
             yield {str(name): values}
 
 
-async def look_up(channel: OperationChannel, keys: Iterable[str]) -> dict[str, int]:
+async def look_up(channel: OperationChannel, keys: Iterable[str]) -> dict[str, float]:
     """Return when the revoked ones among these keys were revoked, as far as the broker knows."""
-    times: dict[str, int] = {}
+    times: dict[str, float] = {}
     if channel.capabilities.is_leveret:
         for part in split_keys(channel, sorted(filter(is_valid_id, keys))):
             reply = await channel.request(revocations.LookUp(part), revocations.LookedUp)
-            times.update(zip(part, reply.times, strict=True))
+            exact_times = reply.exact_times or [one and one + 0.999 for one in reply.times]
+            times.update(zip(part, exact_times, strict=True))
     return {key: time_s for key, time_s in times.items() if time_s}
 
 

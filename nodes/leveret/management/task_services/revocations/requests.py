@@ -62,8 +62,9 @@ async def _serve(
         case revocations.Close():
             return revocations.Closed(await close_revocations(context, vhost, request.parents))
         case revocations.LookUp():
-            times = await store.look_up(request.keys)
-            return revocations.LookedUp([times.get(key, 0) for key in request.keys])
+            found = await store.look_up(request.keys)
+            times = [found.get(key, 0) for key in request.keys]
+            return revocations.LookedUp(list(map(int, times)), times)
         case revocations.ListHashes():
             return await store.list_hashes(request.cursor, request.count)
         case _:

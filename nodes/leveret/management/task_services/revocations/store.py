@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -98,6 +99,11 @@ async def read_newest(
     return {key: Properties.decode(header) for key, header in headers.by_key.items()}
 
 
+def _time_of(revocation: Properties) -> float:
+    """Return a revocation's time. Without its milliseconds, that is the end of its second."""
+    return ((revocation.timestamp or 0) * 1000 + int(revocation.message_id or 999)) / 1000
+
+
 class RevocationStore:
     """The revocations of one virtual host. All methods can raise `OperationError`."""
 
@@ -110,14 +116,14 @@ class RevocationStore:
         """Whether the virtual host has the stream that `report` writes to."""
         return self._context.catalog.model.queue(self._vhost, RESULT_STREAM) is not None
 
-    async def look_up(self, keys: Collection[str], *, terminates: bool = False) -> dict[str, int]:
+    async def look_up(self, keys: Collection[str], *, terminates: bool = False) -> dict[str, float]:
         """Return when the revoked ones among these keys were revoked, in seconds since 1970.
 
         terminates: only count the revocations that have a signal.
         """
         found = await read_newest(self._context, self._vhost, REVOCATION_STORE, keys)
         return {
-            key: properties.timestamp or 0
+            key: _time_of(properties)
             for key, properties in found.items()
             if properties.type or not terminates
         }
@@ -132,11 +138,10 @@ class RevocationStore:
 
     async def add(self, keys: Collection[str], signal: str) -> None:
         """Store open revocations. The signal is no header, because headers mark a closed one."""
-        now_s = self._context.services.now_ms() // 1000
-        messages = [
-            (Properties(correlation_id=key, timestamp=now_s, type=signal or None), b"")
-            for key in keys
-        ]
+        now_s, rest_ms = divmod(self._context.services.now_ms(), 1000)
+        # AMQP's timestamp has only whole seconds.
+        make = partial(Properties, timestamp=now_s, message_id=str(rest_ms), type=signal or None)
+        messages = [(make(correlation_id=key), b"") for key in keys]
         await self._append(REVOCATION_STORE, messages)
 
     async def close(self, keys: Collection[str]) -> None:

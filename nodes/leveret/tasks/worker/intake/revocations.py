@@ -116,7 +116,7 @@ class StoredRevocations:
             return True
         return applies("", max(stamps_revoked_s, default=0), called_s or clock.now().timestamp())
 
-    async def _read_times(self, calls: set[tuple[str, ...]]) -> dict[tuple[str, ...], list[int]]:
+    async def _read_times(self, calls: set[tuple[str, ...]]) -> dict[tuple[str, ...], list[float]]:
         with lookup_channel(self._transport) as opened:
             times = await look_up(OperationChannel(opened), set().union(*calls))
         return {call: [times.get(key, 0) for key in call] for call in calls}
