@@ -87,7 +87,8 @@ def test_a_start_with_other_arguments_does_not_get_the_first_result(bill, outbox
     def start(amount):
         return invoice.s(amount).set(task_id="invoice-7")
 
-    first, same = commit(start(amount)), commit(start(amount))
+    first = commit(start(amount))
+    same = commit(start(amount))
     with pytest.raises(RunExists):
         commit(start(20)).get(WITHIN_S)
     with pytest.raises(RunExists):
