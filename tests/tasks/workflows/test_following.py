@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from leveret.tasks.workflows import Cancelled, UnknownRun, current_step, following
+from leveret.tasks.workflows import Cancelled, UnknownRun, address, current_step, following
 
 pytestmark = pytest.mark.usefixtures("_virtual_time")
 
@@ -69,7 +69,7 @@ async def test_a_worker_sends_the_end_if_the_broker_cannot(app, leveret_worker, 
     async def main(flow):
         await flow.sleep(5)
 
-    monkeypatch.setattr(following, "read_state", no_answer)
+    monkeypatch.setattr(address, "read_state", no_answer)
     async with leveret_worker(app):
         run = await main.send()
         assert ["RUNNING", "SUCCESS"] == [update.state async for update in run.follow(100)]

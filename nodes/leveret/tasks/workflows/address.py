@@ -16,7 +16,7 @@ from leveret.tasks.sending.destinations import destination_for
 from leveret.tasks.sending.outbox.starts import PendingStart
 from leveret.tasks.support.tenants import scoped_id
 
-from .state_reader import find_state
+from .state_reader import StoredState, check_same_run, find_state, read_state
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -30,6 +30,8 @@ class RunAddress:
     ) -> None:
         self.tenant = tenant
         self.is_generated = is_generated
+        self.start_id = ""
+        """The run's start, if the caller has begun or joined it. A later run may get its ID."""
         self._app = app
         self._unscoped = names.checked_history_queue_name(workflow, run_id)
         self._is_located = is_generated or not tenant
@@ -72,6 +74,14 @@ class RunAddress:
         elif unscoped is not None:
             self.queue = self._unscoped
             self._is_located = True
+
+    async def read_state(
+        self, channel: OperationChannel, *, with_end: bool = False
+    ) -> StoredState | None:
+        """Return the run's state, or None if only a worker can answer."""
+        stored = await read_state(self.queue, channel, with_end=with_end)
+        check_same_run(self.queue, self.start_id, stored)
+        return stored
 
     async def find_holder(self, channel: OperationChannel) -> str | None:
         """Return the queue of the tenant's run that has this ID without a scope, if any."""

@@ -47,6 +47,15 @@ class UnknownRun(CeleryError, LookupError):
         return cls(describe_missing_run(run))
 
     @classmethod
+    def replaced(cls, run: str) -> UnknownRun:
+        """Create the error for a run whose ID has gone to a later run."""
+        workflow, id_ = split_history_queue_name(run)
+        return cls(
+            f"run {id_} of {workflow} was deleted, and a later run has its ID. To reach that one, "
+            "look it up with the workflow's run(id)"
+        )
+
+    @classmethod
     def without_history(cls, run: str) -> UnknownRun:
         """Create the error for a run whose queue exists, but doesn't contain its start."""
         workflow, id_ = split_history_queue_name(run)

@@ -25,7 +25,7 @@ from . import messages
 from .address import RunAddress
 from .errors import Cancelled, UnknownRun
 from .progress import CHANGED
-from .state_reader import StoredState, check_exists, decode_end, read_state
+from .state_reader import StoredState, check_exists, decode_end
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -99,7 +99,7 @@ class RunStates:
 
     async def _ask(self, channel: OperationChannel) -> TaskMeta | StoredState | None:
         """Return the run's result or its state, or None if a worker will send the result."""
-        stored = await read_state(self._address.queue, channel, with_end=True)
+        stored = await self._address.read_state(channel, with_end=True)
         if stored is None:
             await check_exists(self._address.queue, channel)
         elif stored.status not in run_states.ENDED_STATES:

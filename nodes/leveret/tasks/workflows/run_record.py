@@ -198,7 +198,7 @@ class RunOutput(RecordSource):
     async def _ask(self, channel: OperationChannel) -> None:
         if not channel.capabilities.call_records:
             raise no_records_error()
-        stored = await read_state(self._address.queue, channel)
+        stored = await self._address.read_state(channel)
         if stored is None:
             raise PermissionError(
                 f"cannot read the output of a run without the permission to read its queue "
@@ -206,7 +206,7 @@ class RunOutput(RecordSource):
             )
         id_ = stored.start_id and names.progress_key(stored.start_id)
         if self._id and id_ != self._id:  # it was deleted, and another run has its ID
-            raise UnknownRun.named(self._address.queue)
+            raise UnknownRun.replaced(self._address.queue)
         self._id = id_
         if not id_:  # its start is on its way
             await channel.sleep(SILENCE_MIN_S)

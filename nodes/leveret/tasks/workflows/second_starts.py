@@ -86,6 +86,11 @@ class ChosenStart(StartWithChosenId):
             return self._holder_id == self._id
         return True if self.was_in_use is False else None
 
+    @property
+    def start_id(self) -> str:
+        """The ID of the start of the run that this start has begun or found, if `is_new` is set."""
+        return self._holder_id or self._id or ""
+
     async def find_refusal(
         self, channel: OperationChannel, *, is_sent: bool = True
     ) -> RunExists | None:

@@ -37,8 +37,19 @@ async def check_exists(run: str, channel: OperationChannel) -> None:
         await channel.declare_queue(run, passive=True)
 
 
+def check_same_run(run: str, start_id: str, found: RunState | StoredState | None) -> None:
+    """Raise `UnknownRun` if another run has the ID of the run with this start, if that is known."""
+    if start_id and found is not None and found.start_id not in {"", start_id}:
+        raise UnknownRun.replaced(run)
+
+
 async def check_receiver(
-    run: str, record: Record, channel: OperationChannel, *, may_be_sent: bool = False
+    run: str,
+    record: Record,
+    channel: OperationChannel,
+    *,
+    may_be_sent: bool = False,
+    start_id: str = "",
 ) -> bool:
     """Raise an error unless a run exists, and is still open if the record is a signal.
 
@@ -50,13 +61,16 @@ async def check_receiver(
     Raises:
         UnknownRun: there is no such run. RunEnded, NoAnswer: it has ended before a signal.
     """
-    if not isinstance(record, Signal):
+    if not (start_id or isinstance(record, Signal)):
         await check_exists(run, channel)
         return True
     may_be_repeat = may_be_sent or is_keyed_id(record.id)
     request = GetRunState(run, record_id=record.id if may_be_repeat else "")
     with _unknown_if_missing(run):
         found = await channel.request(request, RunState)
+    check_same_run(run, start_id, found)
+    if not isinstance(record, Signal):
+        return True
     if found.state not in run_states.ENDED_STATES or found.has_record:
         return not found.has_record
     workflow, id_ = names.split_history_queue_name(run)

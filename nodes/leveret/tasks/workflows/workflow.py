@@ -98,7 +98,6 @@ from .state_reader import (
     check_receiver,
     decode_end,
     has_worker,
-    read_state,
     revoke_steps,
 )
 from .stored.options import never_accepted
@@ -568,8 +567,9 @@ class Run[T]:
 
     def _note_answer(self) -> None:
         """Let go of the start's message, which may be large, once `is_new` is known."""
-        if self.is_new is not None:
+        if self._chosen_start is not None and self.is_new is not None:
             self._is_new = self.is_new
+            self._address.start_id = self._chosen_start.start_id
             self._chosen_start = None
 
     @property
@@ -627,10 +627,10 @@ class Run[T]:
         return await self._app._transports.for_loop().run_operation_async(read)
 
     async def _read_state(self, channel: OperationChannel) -> StoredState | None:
-        return await read_state(self._history_queue, channel)
+        return await self._address.read_state(channel)
 
     async def _read_with_end(self, channel: OperationChannel) -> StoredState | None:
-        return await read_state(self._history_queue, channel, with_end=True)
+        return await self._address.read_state(channel, with_end=True)
 
     def _remember_watch(self, stored: StoredState | None, watch: Watch) -> None:
         if stored is not None and stored.start_id:
@@ -939,4 +939,5 @@ class Run[T]:
         return await answer
 
     async def _check_receiver(self, record: Record, channel: OperationChannel) -> bool:
-        return await check_receiver(self._history_queue, record, channel)
+        start_id = self._address.start_id
+        return await check_receiver(self._history_queue, record, channel, start_id=start_id)
