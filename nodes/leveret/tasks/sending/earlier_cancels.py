@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from .signature import Signature
 
 REMEMBERED_KEYS_MAX: Final = 10_000
+PAUSE_AFTER_REFUSAL_S: Final = 600
+"""Each request that the user may not make costs a channel, and a warning in the broker's log."""
 CLOCK_MARGIN_S: Final = 600
 """A sender refuses a key for this much longer than workers discard its calls."""
 CLOCK_ROUNDING_S: Final = 0.005
@@ -51,6 +53,7 @@ class EarlierCancels:
 
     def __init__(self) -> None:
         self._own = LRUCache(REMEMBERED_KEYS_MAX)
+        self._next_request_s = 0.0
 
     def add(self, keys: Iterable[str]) -> None:
         """Remember what this process has just revoked."""
@@ -67,7 +70,20 @@ class EarlierCancels:
     async def check(self, keys: Keys, channel: OperationChannel) -> None:
         """Raise ValueError if anybody has revoked one of these keys."""
         self.check_own(keys)
-        _refuse_revoked(keys, await _revocation_times(keys, channel))
+        _refuse_revoked(keys, await self.stored_times(keys, channel))
+
+    async def stored_times(self, keys: Keys, channel: OperationChannel) -> dict[str, float]:
+        """Return when the broker got the cancels of these keys, if this user may read them."""
+        times: dict[str, float] = {}
+        now_s = clock.now().timestamp()
+        if now_s >= self._next_request_s:
+            try:
+                times = await look_up(channel, keys)
+            except AccessRefused:  # a caller needs no permission to read cancels
+                self._next_request_s = now_s + PAUSE_AFTER_REFUSAL_S
+                return {}
+        channel.is_reusable = True
+        return times
 
 
 def revocable_keys(app: App, call: Signature) -> Keys:
@@ -113,9 +129,10 @@ def check_committed(app: App, batch: OutgoingBatch, note: CallNote | None) -> No
         called_s = note.called_ms / 1000
     if not keys:
         return
-    times = app._transports.for_thread().run_operation(partial(_revocation_times, keys))
+    cancels = app._sender.cancels
+    times = app._transports.for_thread().run_operation(partial(cancels.stored_times, keys))
     # A program that cancels its own call must get no error, even if the broker's clock is behind.
-    own_times = app._sender.cancels.own_times(keys)
+    own_times = cancels.own_times(keys)
     if called_s <= max(*times.values(), *own_times.values(), 0) + CLOCK_ROUNDING_S:
         return
     try:
@@ -145,14 +162,6 @@ def _keys_of(id_: str | None, stamps: Mapping[str, object]) -> dict[str, str]:
     for name, values in stamps.items():
         keys |= dict.fromkeys(stamp_keys({name: values}), f"this value of the stamp {name}")
     return keys
-
-
-async def _revocation_times(keys: Keys, channel: OperationChannel) -> dict[str, float]:
-    with suppress(AccessRefused):  # a caller needs no permission to read cancels
-        times = await look_up(channel, keys)
-        channel.is_reusable = True
-        return times
-    return {}
 
 
 def _refuse_revoked(keys: Keys, times: Mapping[str, float], called_s: float = 0) -> None:
