@@ -1,15 +1,24 @@
 """An outbox refuses a call that was made after another process's cancel, however soon."""
 
 from datetime import UTC, datetime, timedelta
+from uuid import uuid4
 
 import pytest
 
 from leveret.task_protocol import clock
-from leveret.tasks import App
+from leveret.tasks import App, chord, group
 from leveret.tasks.sending.outbox.rows import REVOCABLE_KEY, serialize_call
 from leveret.tasks.sending.outbox.sender import _parse, _send_messages
 from leveret.tasks.sending.outbox.table import Row
-from tests.tasks.sending.test_earlier_cancels import IDS, WAYS, cancel, marked
+
+IDS = {"ID": "reminder-7", "UUID": str(uuid4())}
+WAYS = {
+    "alone": lambda call, other: call,
+    "chain": lambda call, other: other | call,
+    "group": lambda call, other: group(other, call),
+    "chord": lambda call, other: chord([other], call),
+    "link": lambda call, other: other.set(link=call),
+}
 
 
 @pytest.fixture
@@ -30,6 +39,18 @@ def shift_clock(monkeypatch):
     return lambda seconds: monkeypatch.setattr(
         clock, "now", lambda: datetime.now(UTC) + timedelta(seconds=seconds)
     )
+
+
+def marked(remind, mark):
+    call = remind.si("marked")
+    if mark == "stamp":
+        call.stamp(customer=17)
+    return call.set(task_id=IDS[mark]) if mark in IDS else call
+
+
+def cancel(app):
+    app.control.revoke(IDS.values())
+    app.control.revoke_by_stamped_headers(["customer=17"])
 
 
 def row_of(app, call):
