@@ -1,5 +1,6 @@
 """A cancel discards only the calls that were made before it. A later one runs, or is refused."""
 
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 from uuid import uuid4
@@ -15,6 +16,7 @@ from leveret.tasks.sending.outbox.rows import serialize_call
 from leveret.tasks.sending.outbox.sender import _parse, _send_messages
 from leveret.tasks.sending.outbox.table import Row
 from leveret.tasks.transport.revocations import revoke
+from leveret.testing.patches import replaced
 from leveret.testing.tasks import worker
 
 IDS = {"ID": "reminder-7", "UUID": str(uuid4())}
@@ -51,11 +53,13 @@ def other(app, leveret_blocking_broker):
 
 
 @pytest.fixture
-def shift_clock(monkeypatch):
+def shift_clock():
+    """Unlike `monkeypatch`, this can't put back the clock of a worker that has ended."""
     now = clock.now
-    return lambda seconds: monkeypatch.setattr(
-        clock, "now", lambda: now() + timedelta(seconds=seconds)
-    )
+    with ExitStack() as shifts:
+        yield lambda seconds: shifts.enter_context(
+            replaced(clock, "now", lambda: now() + timedelta(seconds=seconds))
+        )
 
 
 def marked(remind, mark):
@@ -86,6 +90,18 @@ def test_a_call_after_the_cancel_is_refused(app, remind, other, backend):
             with pytest.raises(ValueError, match="was revoked"):
                 chord(remind.si(one) for one in "ab")(marked(remind, mark))
     assert 0 == app.control.purge()
+
+
+def test_a_signature_that_was_frozen_before_the_cancel_of_its_stamp_is_sent(app, remind, other):
+    earlier = marked(remind, "stamp")
+    later = marked(remind, "stamp")
+    frozen = earlier.freeze()
+    cancel(app)
+    later.freeze()
+
+    assert frozen.id == earlier.delay().id
+    with pytest.raises(ValueError, match="was revoked"):
+        later.delay()
 
 
 def test_celery_mode_accepts_it(remind, other, monkeypatch):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from leveret.client import AccessRefused
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import is_generated_id, is_own_id
+from leveret.task_protocol.ids import is_generated_id, is_own_id, next_number, number_of
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
 from leveret.task_protocol.revocations import STAMPS_HEADER, applies, stamp_keys
 from leveret.tasks import states
@@ -43,6 +43,7 @@ CLOCK_MARGIN_S: Final = 600
 """A sender refuses a key for this much longer than workers discard its calls."""
 CLOCK_ROUNDING_S: Final = 0.005
 """How far a broker's clock may lag on the same machine. To store a cancel takes longer."""
+_NO_CANCEL: Final = 0, 0
 
 type Keys = Mapping[str, str]
 """What to call each key in an error, by the key."""
@@ -53,15 +54,20 @@ class EarlierCancels:
 
     def __init__(self) -> None:
         self._own = LRUCache(REMEMBERED_KEYS_MAX)
+        """For each key, the time of its cancel, and where that lies among the process's IDs."""
         self._next_request_s = 0.0
 
     def add(self, keys: Iterable[str]) -> None:
         """Remember what this process has just revoked."""
-        self._own.update(dict.fromkeys(keys, clock.now().timestamp()))
+        self._own.update(dict.fromkeys(keys, (clock.now().timestamp(), next_number())))
+
+    def is_after_call(self, key: str, task_id: object) -> bool:
+        """Return whether this process has frozen a call, and has revoked its key only then."""
+        return bool(0 < number_of(str(task_id)) < self._own.get(key, _NO_CANCEL)[1])
 
     def own_times(self, keys: Iterable[str]) -> dict[str, float]:
         """Return when this process has revoked each of these keys, or 0."""
-        return {key: self._own.get(key, 0) for key in keys}
+        return {key: self._own.get(key, _NO_CANCEL)[0] for key in keys}
 
     def check_own(self, keys: Keys) -> None:
         """Raise ValueError if this process has revoked one of these keys."""
@@ -98,7 +104,9 @@ def revocable_keys(app: App, call: Signature) -> Keys:
         is_chosen = isinstance(id_, str) and not is_own_id(id_) and task.task not in app.workflows
         stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
         if is_chosen or stamps:
-            keys |= _keys_of(id_ if is_chosen else None, stamps)
+            found = _keys_of(id_ if is_chosen else None, stamps)
+            is_after = app._sender.cancels.is_after_call
+            keys |= {key: title for key, title in found.items() if not is_after(key, id_)}
     return keys
 
 
