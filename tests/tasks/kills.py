@@ -17,6 +17,7 @@ import time
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
+from contextvars import Context
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count, pairwise
@@ -308,7 +309,9 @@ class Absence:
         async def unique(task, value):
             found = await self.work(task.request.id, value) if value else 0
             if found == 1:  # The owner is still running, so the key must be taken.
-                await self.caller.call_async(unique.s(0), unique_key="key")
+                duplicate = partial(self.caller.call_async, unique.s(0), unique_key="key")
+                async with trio.open_nursery() as stranger:  # the holder's own call would run
+                    Context().run(stranger.start_soon, duplicate)
             elif not found:
                 self.wrong.append("former owner: it freed the unique key")
             return found

@@ -18,7 +18,8 @@ HARMLESS = {
         django/outbox:guard_transactions
         django/worker:_close_* django/worker:_on_* sqlalchemy:_on_worker_ready tracing:on_*
         bootsteps:__init__ sending/canvas:on_* */request_hooks:__init__ */request_hooks:on_success
-        */app/routes:__call__ protocol/routing:route protocol/routing:lambda app/trace:build_tracer
+        */app/routes:__call__ protocol/routing:__call__ protocol/routing:lambda
+        app/trace:build_tracer
     """,
     "Celery itself calls these, with hints for backends that poll": """
         *backend:_record_start */celery_backend:_store_result *backend:get_many

@@ -26,6 +26,7 @@ from leveret.tasks.transport.given_connections import other_urls, transport_to, 
 
 from . import unique
 from .labels import current_labels
+from .partial_sends import PartialSend
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -151,7 +152,7 @@ class Destination(StateDestination):
     def send(self, app: App, plan: Plan) -> Any:
         """Take a planned call, and return its result object."""
         if keys := plan.revocable_keys(app):
-            with self.waiting_for_answer(plan.batch, plan.result):
+            with self.waiting_for_answer(plan.batch, plan.result), PartialSend(plan.batch):
                 self.check_cancels(app, keys)
         if (key := plan.complete(app)) is not None:
             self.flush()
@@ -167,7 +168,8 @@ class Destination(StateDestination):
         if keys := plan.revocable_keys(app):
             async with self.awaiting_answer(plan.batch, plan.result):
                 check = partial(app._sender.cancels.check, keys)
-                await app._transports.for_loop().run_operation_async(check)
+                with PartialSend(plan.batch):
+                    await app._transports.for_loop().run_operation_async(check)
         if (key := plan.complete(app)) is not None:
             await self.flush_async()
             order = app._sender.order

@@ -313,6 +313,7 @@ class BranchScheduler:
         clear_frames(self._errors)
         for branch in self.live_branches:
             branch.on_done = lambda *_: None  # a nursery and its branches keep each other
+            branch.context = Context()
         BranchScheduler.__init__(self, self.follows_rule, self.follows_current_rules)
 
     # Methods that the workflow's code calls through `Flow` and `Nursery`
@@ -601,6 +602,7 @@ class BranchScheduler:
             self._errors.append(result.error)
             self.pause_error = self.pause_error or self._forgotten_awaits.find_cause(result.error)
         branch.on_done(branch, result)
+        branch.context = Context()  # it leads to the history, and a nursery may outlive the replay
 
     def _suspend(self, branch: Branch, awaited: object) -> None:
         if isinstance(awaited, Step):
