@@ -35,7 +35,7 @@ UNREPEATED = {
         "Task": """AsyncResult applies_after_commit backoff check ignores_result is_ignored
             is_terminated s shadow_name si signature signature_from_request stores_eager_result
             takes_failure""",
-        "UnknownRun": "named without_history",
+        "UnknownRun": "named without_history replaced",
         "Workflow": "check check_history message_for misfit s start_message",
         "blocking_Connection": "statistics",
         "blocking_Consumer": "statistics",
