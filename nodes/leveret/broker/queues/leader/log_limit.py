@@ -11,13 +11,13 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from leveret.actors import is_time_slice_used_up, tell
+from leveret.actors import tell
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.result_traits import LOG_FILTER_VALUE, LOG_MARK
 
 from .filter_index import SEGMENT_MESSAGES, hashes_of_values
 from .incremental import StepPacer
-from .key_indexer import BATCH_MESSAGES_MAX
+from .result_expiry import sweep_one_slice
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -70,10 +70,7 @@ class LogLimit:
 
     def _step(self) -> None:
         assert self._sweep is not None
-        for count, _ in enumerate(self._sweep):
-            if count == BATCH_MESSAGES_MAX or is_time_slice_used_up():
-                break
-        else:
+        if sweep_one_slice(self._sweep):
             self._sweep = None
         self._indexer.remove_expired(self._excess)
         self._excess = []

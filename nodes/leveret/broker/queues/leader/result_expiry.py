@@ -144,10 +144,7 @@ class ResultExpiry:
 
     def _step(self) -> None:
         assert self._sweep is not None
-        for count, _ in enumerate(self._sweep):
-            if count == BATCH_MESSAGES_MAX or is_time_slice_used_up():
-                break
-        else:
+        if sweep_one_slice(self._sweep):
             self._sweep = None
             self._cursor_due_ms = None
             self._report_abandoned()
@@ -329,3 +326,11 @@ class ResultExpiry:
                 self._vhost,
             )
             self._abandoned_count = 0
+
+
+def sweep_one_slice(sweep: Iterator[None]) -> bool:
+    """Advance a sweep by one batch or one time slice. Return whether it has finished."""
+    for count, _ in enumerate(sweep):
+        if count == BATCH_MESSAGES_MAX or is_time_slice_used_up():
+            return False
+    return True
