@@ -209,7 +209,7 @@ async def test_a_worker_takes_a_bounded_part_of_a_backlog_and_gives_it_back(url)
         results = await send(app, range(60))
         async with worker(table.app(), url, concurrency=1) as running:
             await trio.sleep(5)
-            assert 10 < len(list(running.registry)) < 30  # two batches, and the usual prefetch
+            assert 10 < len(list(running.registry)) <= 22  # two batches, and the usual prefetch
             running.shut_down()
         assert [10] == table.sizes
         async with worker(table.app(), url):
