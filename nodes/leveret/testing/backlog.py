@@ -27,7 +27,7 @@ class Backlog:
     has_due_messages: bool = False
     """Whether a message waits for the worker, or is being handled."""
     active_queues: set[str] = field(default_factory=set)
-    """The queues of the workflows of which a worker holds a run."""
+    """The queues of the workflows that have a run in a worker."""
     next_timer_s: float = math.inf
     """The time until the next countdown, retry or timer of a workflow."""
     totals: dict[str, tuple[int, int]] = field(default_factory=dict)

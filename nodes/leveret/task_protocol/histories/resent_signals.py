@@ -1,4 +1,4 @@
-"""The repeats of signals with a key, one of which takes over if the first signal is set aside.
+"""Keeps the repeats of signals with a key. A repeat takes over if the first is set aside.
 
 A history ignores a repeat, as all releases do. Once the key is free, the run's worker appends the
 repeat again under the key's next ID. So the same records are valid for each reader.

@@ -103,7 +103,7 @@ def check_position(after: object) -> None:
 
 
 def unstored_failure(task_id: str, state: str) -> TaskMeta | None:
-    """Return the failure, if any, of a call of which only the last state's name is known."""
+    """Return the failure, if any, of a call that has stored only its last state's name."""
     if state not in states.PROPAGATE_STATES:
         return None
     error_type = TaskRevokedError if state == states.REVOKED else TaskError

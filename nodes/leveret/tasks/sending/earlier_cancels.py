@@ -46,7 +46,7 @@ CLOCK_ROUNDING_S: Final = 0.005
 _NO_CANCEL: Final = 0, 0
 
 type Keys = Mapping[str, str]
-"""What to call each key in an error, by the key."""
+"""Each key's description in an error."""
 
 
 class EarlierCancels:

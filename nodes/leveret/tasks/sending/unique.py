@@ -99,7 +99,7 @@ class UniqueKey:
 
 
 class Turn(NamedTuple):
-    """What a call has that must be sent.
+    """The lock and the marker of a call that must be sent.
 
     lock: the key, or the lock of the next call in line, or "" if other calls have both.
     marker: what to publish after the call, if the lock needs it.

@@ -62,7 +62,7 @@ class RunStateReader:
         self._context = context
         self._limits: dict[int, trio.Semaphore] = {}
         self._final_ids: dict[int, set[str]] = {}
-        """What some runs that have succeeded have read, by their queues' UIDs, oldest first."""
+        """The IDs that successful runs have read, by their queues' UIDs, oldest first."""
         self._final_id_count = 0
 
     async def _read_ids(self, queue: Queue) -> set[str]:
