@@ -1,4 +1,4 @@
-"""The message that calls a task, as far as nodes write it.
+"""The message that calls a task, as far as nodes read and write it.
 
 `tasks.protocol.message` adds the options that only an app offers.
 """
@@ -7,9 +7,17 @@ from __future__ import annotations
 
 import json
 import reprlib
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
+
+import msgspec
 
 from leveret.amqp import Properties
+from leveret.amqp.content_header import raw_correlation_id
+from leveret.amqp.errors import AmqpError
+
+from .enqueued import shown_name_in
+from .histories.names import is_history_queue
 
 REPR_LENGTH_MAX: Final = 1024
 """The maximum length of the `argsrepr` and `kwargsrepr` headers, used by logs and monitors."""
@@ -21,6 +29,79 @@ _bounded_repr = reprlib.Repr()
 _bounded_repr.maxlevel = 4
 _bounded_repr.maxtuple = _bounded_repr.maxlist = _bounded_repr.maxdict = _bounded_repr.maxset = 64
 _bounded_repr.maxstring = _bounded_repr.maxlong = _bounded_repr.maxother = REPR_LENGTH_MAX
+
+
+class Call(NamedTuple):
+    """A message that a worker would run.
+
+    headers: in Celery's protocol 1, they include the fields that protocol 2 has as headers.
+    """
+
+    id: str
+    properties: Properties
+    headers: Mapping[str, Any]
+
+    @property
+    def name(self) -> str:
+        """The name by which users know its task."""
+        return shown_name_in(self.headers)
+
+    @property
+    def group(self) -> str:
+        """The ID of its group or chord, or ""."""
+        return str(self.headers.get("group") or "")
+
+    @property
+    def run(self) -> str:
+        """The history queue of the run that gets its result, or ""."""
+        reply_to = self.properties.reply_to or ""
+        return reply_to if is_history_queue(reply_to) else ""
+
+
+class _Protocol1(msgspec.Struct):
+    task: str
+    id: str
+    group: str | None = None
+    taskset: str | None = None
+    expires: str | None = None
+
+
+_PROTOCOL_1_DECODERS: Final[dict[str | None, Callable[[bytes], _Protocol1]]] = {
+    "application/json": msgspec.json.Decoder(_Protocol1).decode,
+    "application/x-msgpack": msgspec.msgpack.Decoder(_Protocol1).decode,
+}
+
+
+def read_call(header: bytes, read_body: Callable[[], bytes] | None = None) -> Call | None:
+    """Return the call that a message is, given its content header. Bad input is no call.
+
+    read_body: only Celery's protocol 1 needs it, because it names the task in the body.
+
+    Examples:
+        >>> properties, body = call_message("add", "7", [], {}, origin="", reply_to=None)
+        >>> read_call(properties.encode(len(body))).id
+        '7'
+    """
+    try:
+        if b"\x04task" not in header and not (read_body and raw_correlation_id(header)):
+            return None  # This spares most other messages the decoding.
+        properties = Properties.decode(header)
+        headers = properties.headers or {}
+        if "task" in headers:
+            id_ = str(headers.get("id") or properties.correlation_id or "")
+            return Call(id_, properties, headers) if id_ else None
+        decode = _PROTOCOL_1_DECODERS.get(properties.content_type)
+        if read_body is None or decode is None:
+            return None
+        fields = decode(read_body())
+    except AmqpError, ValueError, IndexError, RecursionError:
+        return None
+    if fields.id != properties.correlation_id:
+        return None
+    group = fields.taskset or fields.group
+    return Call(
+        fields.id, properties, {**headers, **msgspec.structs.asdict(fields), "group": group}
+    )
 
 
 def call_message(
