@@ -143,6 +143,35 @@ def test_waiting_caller_gets_an_error_for_a_closed_link_and_can_retry(app):
             assert is_sent(app)
 
 
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_wait_outlasts_the_deletion_of_the_result_stream(app, is_open):
+    def delete_and_end(task_id):
+        until(lambda: app._results.cache._waiters)
+        with connect(b.url) as connection:
+            connection.channel().delete_queue(RESULT_STREAM)
+        with App("other", broker=b.url, backend="rpc://", set_as_current=False) as other:
+            other._results.reply_to()  # declares the stream, as a worker would
+        end(b.url, task_id, "hare")
+
+    async def wait_in_loop():
+        async with app.open():
+            result = await app.tasks["add"].send()
+            threads.submit(delete_and_end, result.id)
+            with trio.fail_after(WITHIN_S):
+                return await result
+
+    def wait_in_thread():
+        result = app.tasks["add"].delay()
+        threads.submit(delete_and_end, result.id)
+        return result.get(WITHIN_S)
+
+    with broker() as b, ThreadPoolExecutor() as threads:
+        app.conf.broker_url = b.url
+        with app:
+            for _ in range(2):
+                assert "hare" == (trio.run(wait_in_loop) if is_open else wait_in_thread())
+
+
 @pytest.mark.parametrize("get", [AsyncResult.get, lambda result: trio.run(until_over, result)])
 def test_a_result_that_was_forgotten_is_looked_up(app, monkeypatch, get):
     monkeypatch.setattr(result_cache, "CACHED_RESULTS_MAX", 1)

@@ -159,12 +159,18 @@ class OperationChannel:
         *,
         prefetch: int,
         exclusive: bool = False,
+        no_ack: bool = False,
         offset: str | int | datetime | None = None,
         arguments: Mapping[str, Value] | None = None,
     ) -> AnyDeliveries:
         """Start a consumer. It runs until `cancel` is called, or the channel closes."""
         deliveries = self._channel.consume(
-            queue, prefetch=prefetch, exclusive=exclusive, offset=offset, arguments=arguments
+            queue,
+            prefetch=prefetch,
+            exclusive=exclusive,
+            no_ack=no_ack,
+            offset=offset,
+            arguments=arguments,
         )
         if isinstance(deliveries, Deliveries):
             await deliveries.__aenter__()  # so that a timeout in `receive` doesn't cancel it

@@ -7,9 +7,7 @@ results go to a queue of the calling process, and can be read only once.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import cycle
 from typing import Any, Final
 from uuid import uuid4
 
@@ -50,15 +48,6 @@ class ResultQueue:
     def is_stream(self) -> bool:
         """Whether this is the shared stream, which holds the results of all processes."""
         return self.queue.name == RESULT_STREAM
-
-    def ack_turns(self) -> Iterator[bool]:
-        """Return for each result whether to acknowledge it and all earlier ones.
-
-        In a stream, an acknowledgement only grants credit, so an occasional one is enough. A queue
-        redelivers unacknowledged results, so each is acknowledged.
-        """
-        interval = RESULT_PREFETCH // 4 if self.is_stream else 1
-        return cycle([number == interval for number in range(1, interval + 1)])
 
 
 def choose_result_queue(conf: Configuration, *, supports_result_stream: bool) -> ResultQueue:

@@ -14,7 +14,7 @@ from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial, wraps
 from math import inf
-from typing import Any, Concatenate, Final
+from typing import Any, Concatenate, Final, cast
 
 from outcome import Error, Outcome, Value
 
@@ -23,7 +23,6 @@ from leveret.client import (
     ClientError,
     ConnectFailed,
     ConnectionClosed,
-    ConnectionLost,
     ConsumerCancelled,
     NotFound,
     TimedOut,
@@ -38,18 +37,20 @@ from leveret.client.blocking.progress import ProgressTimer
 from leveret.client.blocking.waits import run_within, time_left
 from leveret.client.core.message import BaseMessage
 from leveret.client.core.window import PendingPublish
-from leveret.extensions.key_watches import WATCH_ARGUMENT, WATCHED_KEYS_MAX
+from leveret.extensions.key_watches import WATCHED_KEYS_MAX
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.protocol.deadlines import OngoingOutage
 from leveret.tasks.protocol.message import RESENT_HEADER
-from leveret.tasks.protocol.operations import IDLE_CHANNELS_MAX, Operation, OperationChannel
+from leveret.tasks.protocol.operations import (
+    IDLE_CHANNELS_MAX,
+    AnyDeliveries,
+    Operation,
+    OperationChannel,
+)
 from leveret.tasks.protocol.routing import Exchange, Queue
-from leveret.tasks.results.direct_reply import DirectReplyReceiver
 from leveret.tasks.results.queue import (
-    DIRECT_REPLY_QUEUE,
-    RESULT_PREFETCH,
     ResultQueue,
     results_error,
 )
@@ -69,10 +70,10 @@ from .interface import Transport
 from .publish_planner import (
     PublishPlanner,
     declare_queue,
-    declare_result_queue,
     encode_messages,
     publish_error,
 )
+from .result_receiver import ResultReceiver
 from .users import ThreadUsers
 
 log = logging.getLogger("leveret.tasks.link")
@@ -161,7 +162,7 @@ class BlockingTransport(Transport):
         self._idle_channels: list[Channel] = []
         self._numbered_channels: list[Channel] = []
         """Idle channels for batches with reserved numbers. Other messages would use those up."""
-        self._direct_replies: tuple[DirectReplyReceiver, Channel] | None = None
+        self._direct_replies: tuple[ResultReceiver, Channel] | None = None
         """The receiver of direct replies and its channel. None unless results come from the result
         stream."""
 
@@ -402,14 +403,12 @@ class BlockingTransport(Transport):
             raise ConnectionClosed(
                 "the connection ended while the app was sending the task. Send the task again"
             )
-        if self._direct_replies is not None:
-            receiver, results = self._direct_replies
-            if receiver.attach_address(batch, connection.recoveries):
-                results.publish_soon(b"", RESULT_STREAM, properties=receiver.probe())
+        receiver, direct = self._direct_replies or (None, None)
+        if receiver and direct and receiver.attach_address(batch, connection.recoveries):
+            direct.publish_soon(b"", RESULT_STREAM, properties=receiver.probe())
         sent = batch.begin_attempt()
         answered = start_publishing(channel, encode_messages(batch), sent)
-        if self._direct_replies is not None and len(sent) == 1:
-            receiver, _ = self._direct_replies
+        if receiver and len(sent) == 1:
             receiver.track_confirm(batch.messages[0], answered)
         return sent, answered
 
@@ -524,51 +523,44 @@ class BlockingTransport(Transport):
     @_as_user
     def consume_results(
         self,
-        result_queue: ResultQueue,
+        queue: ResultQueue,
         on_result: Callable[[BaseMessage], None],
         on_closed: Callable[[Exception], None],
     ) -> None:
-        """Pass this process's results to `on_result`, until `close` is called.
+        """Pass this process's results to a `ResultReceiver`, until `close` is called."""
+        receiver = ResultReceiver(queue, on_result, on_closed)
+        self._retry_until_quorum(partial(self._subscribe, self._connected(), receiver))
 
-        `on_closed` is called with the reason when the consumer ends. Both callbacks run in the
-        connection's thread, so they must not block.
-        """
-        channel = self.channel()
-        receiver = DirectReplyReceiver(on_result)
-        try:
-            self._declare(channel, partial(declare_result_queue, result_queue=result_queue))
-            name = result_queue.queue.name
-            options = result_queue.consume_options
-            deliveries = self._retry_until_quorum(
-                lambda: channel.consume(name, prefetch=RESULT_PREFETCH, **options)
-            )
-            if result_queue.is_stream:
-                # A separate channel lets direct replies overtake results that wait for the disk.
-                direct = self.channel()
-                direct.consume(DIRECT_REPLY_QUEUE, no_ack=True).hand_to(
-                    receiver.on_direct_reply, lambda: None
-                )
-                direct.publish(b"", RESULT_STREAM, properties=receiver.probe())
-                self._direct_replies = receiver, direct
-        except ClientError as error:
-            raise self._to_operational_error(error) from error
-
-        ack_turns = result_queue.ack_turns()
-
+    def _subscribe(self, connection: Connection, receiver: ResultReceiver) -> None:
         def on_message(message: Message) -> None:
-            receiver.on_message(message)
-            if next(ack_turns):
+            if receiver.on_delivery(message):
                 message.ack(multiple=True)
 
         def on_consumer_end() -> None:
-            error = deliveries.error
-            is_lost = isinstance(error, ConnectionLost) or not isinstance(error, ConnectionClosed)
-            if is_lost and self._pid == os.getpid():  # a forked child starts its own consumer
-                log.warning(
-                    "this app can no longer receive task results", extra={"why": str(error)}
-                )
-            on_closed(results_error(error))
+            if receiver.recovers_from(deliveries.error):
+                _start_thread(subscribe_again)
 
+        def subscribe_again() -> None:
+            try:
+                self._direct_replies = None
+                channels.close()
+                self._retry_until_quorum(partial(self._subscribe, connection, receiver))
+            except (ClientError, OperationalError) as error:
+                receiver.fail(error.__cause__ or error)
+
+        def start(subscribe: Operation[AnyDeliveries]) -> tuple[Channel, Deliveries]:
+            channel = connection.channel()
+            on_failure.callback(run_within, 0, channel.close)
+            return channel, cast("Deliveries", run_blocking(subscribe(OperationChannel(channel))))
+
+        with ExitStack() as on_failure:
+            _, deliveries = start(receiver.subscribe)
+            if receiver.is_stream:
+                # A separate channel lets direct replies overtake results that wait for the disk.
+                direct, replies = start(receiver.subscribe_directly)
+                replies.hand_to(receiver.on_direct_reply, lambda: None)
+                self._direct_replies = receiver, direct
+            channels = on_failure.pop_all()
         deliveries.hand_to(on_message, on_consumer_end)
 
     @_as_user
@@ -621,13 +613,9 @@ class BlockingTransport(Transport):
                 watcher.fail(results_error(deliveries.error))
 
         with self.channel() as channel:
-            consume = partial(
-                channel.consume,
-                RESULT_STREAM,
-                prefetch=RESULT_PREFETCH,
-                arguments={WATCH_ARGUMENT: True},
+            deliveries = self._retry_until_quorum(
+                lambda: run_blocking(start_watch(OperationChannel(channel)))
             )
-            deliveries = self._retry_until_quorum(consume)
             watcher.send_changes = partial(
                 lowlevel.change_blocking_watch, deliveries, watcher.next_request
             )

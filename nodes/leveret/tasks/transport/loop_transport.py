@@ -5,21 +5,20 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import (
-    AsyncIterable,
     Callable,
     Coroutine,
     Generator,
     Sequence,
 )
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from leveret.client import (
     Channel,
     ClientError,
-    ConsumerCancelled,
+    Deliveries,
 )
 from leveret.client.core.message import BaseMessage
 from leveret.client.loops import current_loop
@@ -32,10 +31,8 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.batch import OutgoingBatch
-from leveret.tasks.protocol.operations import Operation, OperationChannel
-from leveret.tasks.results.direct_reply import DirectReplyReceiver
+from leveret.tasks.protocol.operations import AnyDeliveries, Operation, OperationChannel
 from leveret.tasks.results.queue import (
-    DIRECT_REPLY_QUEUE,
     RESULT_PREFETCH,
     ResultQueue,
     results_error,
@@ -47,9 +44,9 @@ from leveret.tasks.support.async_bridge import await_future
 from .async_transport import AsyncTransport, retry_until_quorum
 from .interface import Transport
 from .publish_planner import (
-    declare_result_queue,
     publish_error,
 )
+from .result_receiver import ResultReceiver
 from .users import Users
 
 log = logging.getLogger("leveret.tasks.native")
@@ -77,7 +74,7 @@ class LoopTransport(Transport):
         self._connection = inner.connection
         self._conf = conf
         self._loop = current_loop()
-        self._direct_replies: tuple[DirectReplyReceiver, Callable[[], None]] | None = None
+        self._direct_replies: tuple[ResultReceiver, Callable[[], None]] | None = None
         """The receiver of direct replies, and a function that publishes a probe to learn the reply
         address. None unless results come from the result stream."""
 
@@ -206,60 +203,41 @@ class LoopTransport(Transport):
 
     async def consume_results(
         self,
-        result_queue: ResultQueue,
+        queue: ResultQueue,
         on_result: Callable[[BaseMessage], None],
         on_closed: Callable[[Exception], None],
     ) -> None:
-        """Start passing this process's results to `on_result`, in the background.
-
-        `on_closed` is called with the reason if the consumer fails later.
+        """Start passing this process's results to a `ResultReceiver`, in the background.
 
         Raises:
             ClientError: the broker refused the consumer.
         """
-        name = result_queue.queue.name
-        options = dict(result_queue.consume_options)
-        receiver = DirectReplyReceiver(on_result)
+        receiver = ResultReceiver(queue, on_result, on_closed)
         started = Future[None]()
 
         async def consume() -> None:
-            async with self._connection.channel() as channel, AsyncExitStack() as stack:
-                await declare_result_queue(OperationChannel(channel), result_queue)
-                ack_turns = result_queue.ack_turns()
-                deliveries = await stack.enter_async_context(
-                    channel.consume(name, prefetch=RESULT_PREFETCH, **options)
-                )
-                if result_queue.is_stream:
-                    replies = await stack.enter_async_context(
-                        channel.consume(DIRECT_REPLY_QUEUE, no_ack=True)
-                    )
+            async with self._connection.channel() as channel:
+                deliveries = cast("Deliveries", await receiver.subscribe(OperationChannel(channel)))
+                if receiver.is_stream:
+                    replies = await receiver.subscribe_directly(OperationChannel(channel))
                     self.background.start_soon(partial(_read_direct_replies, replies, receiver))
-                    await channel.publish(b"", name, properties=receiver.probe())
                     probe = partial(_send_probe, channel, receiver)
                     self._direct_replies = receiver, partial(self.background.start_soon, probe)
                 if not started.done():
                     started.set_result(None)
                 async for message in deliveries:
-                    if message.offset is not None:
-                        options["offset"] = message.offset + 1
-                    receiver.on_message(message)
-                    if next(ack_turns):
+                    if receiver.on_delivery(message):
                         await message.ack(multiple=True)
 
         async def keep_consuming() -> None:
             while True:
                 try:
                     return await retry_until_quorum(self._connection, consume)
-                except ConsumerCancelled:
-                    log.warning("queue %s was deleted, so the app declares it again", name)
-                    if result_queue.is_stream:
-                        options["offset"] = "first"
                 except Exception as error:
                     if not started.done():
-                        started.set_exception(error)
-                        return None
-                    on_closed(results_error(error))
-                    raise
+                        return started.set_exception(error)
+                    if not receiver.recovers_from(error):
+                        raise
 
         self.background.start_soon(keep_consuming)
         await await_future(started)
@@ -304,14 +282,11 @@ class LoopTransport(Transport):
             raise results_error(error) from error
 
 
-async def _send_probe(channel: Channel, receiver: DirectReplyReceiver) -> None:
+async def _send_probe(channel: Channel, receiver: ResultReceiver) -> None:
     with suppress(ClientError):  # results still arrive through the stream
         await channel.publish(b"", RESULT_STREAM, properties=receiver.probe())
 
 
-async def _read_direct_replies(
-    replies: AsyncIterable[BaseMessage], receiver: DirectReplyReceiver
-) -> None:
+async def _read_direct_replies(replies: AnyDeliveries, receiver: ResultReceiver) -> None:
     with suppress(ClientError):  # the stream's consumer gets the same error
-        async for message in replies:
-            receiver.on_message(message)
+        await cast("Deliveries", replies).hand_to(receiver.on_direct_reply)

@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
     from leveret.tasks.protocol.operations import Operation, OperationChannel
     from leveret.tasks.protocol.routing import Exchange, Queue
-    from leveret.tasks.results.queue import ResultQueue
 
     Publish = Callable[[OutgoingBatch], Awaitable[Sequence[BaseException | None]]]
 
@@ -247,14 +246,6 @@ async def declare_exchange(channel: OperationChannel, exchange: Exchange) -> Non
         auto_delete=exchange.auto_delete,
         arguments=exchange.arguments,
     )
-
-
-async def declare_result_queue(channel: OperationChannel, result_queue: ResultQueue) -> None:
-    """Declare the queue from which a process reads its results."""
-    if result_queue.is_stream:
-        await declare_stream(channel, result_queue.queue)
-    else:
-        await declare_queue(channel, result_queue.queue)
 
 
 async def declare_stream(channel: OperationChannel, stream: Queue) -> None:
