@@ -21,7 +21,7 @@ from hatchling.builders.wheel import WheelBuilder
 from leveret.cli.ctl.command import commands_by_subject
 from leveret.consensus import NEWEST_FORMAT
 from leveret.management.http.app import all_routes
-from leveret.management.operations.registry import OPERATIONS
+from leveret.management.operations.registry import JOB_OPERATIONS, OPERATIONS
 from tests.support.draw_architecture import UPWARD_IMPORTS
 from tests.support.imports import CELERY_NAMES, ROOT, SOURCE_ROOTS, imports, module
 
@@ -59,7 +59,7 @@ def top_level(path: Path) -> set[str]:
 def entries() -> set[str]:
     """Return the modules that are imported by their names."""
     texts = [path.read_text(encoding="utf-8") for path in [ROOT / "pyproject.toml", *PRODUCT]]
-    functions = [operation.function for operation in OPERATIONS.values()]
+    functions = [operation.function for operation in (OPERATIONS | JOB_OPERATIONS).values()]
     functions += [route.handler for route in all_routes()]
     functions += [one.callback for commands in commands_by_subject().values() for one in commands]
     return {one.__module__ for one in functions} | {

@@ -34,8 +34,8 @@ from chaos.simulation.world import SimulatedCluster, wait_until
 from leveret.amqp import spec
 from leveret.consensus import NEWEST_FORMAT
 from leveret.management.operations.configuration import policies
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues import actions, listing, message_groups
+from leveret.node.operations.errors import OperationError
 from leveret.transport import NodeId
 
 QUIET_S: Final = 0.15

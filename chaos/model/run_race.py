@@ -41,8 +41,8 @@ from chaos.simulation.maintenance import move_leaders
 from chaos.simulation.world import SimulatedCluster, wait_until
 from leveret.amqp import Method, spec
 from leveret.common.backoff import Backoff
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues import listing
+from leveret.node.operations.errors import OperationError
 
 WRITES_MAX: Final = 150
 STALL_MS: Final = 20_000

@@ -20,7 +20,7 @@ from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait
 from leveret.amqp import Ack, spec
 from leveret.broker.announcements.audit import UNKNOWN_OUTCOME
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationTable
+from leveret.node.operations.table import OperationTable
 
 FAULT_KINDS: Final = ("kill", "kill-two", "power", "outage", "stop", "isolate", "pause-leader")
 QUEUES: Final = tuple(f"q{number}" for number in range(12))

@@ -19,9 +19,9 @@ from leveret.actors.pacing import Steps
 from leveret.consensus import Group, Replicas, StateMachine
 from leveret.consensus.membership import Members
 from leveret.consensus.state.applier import HasLongCommands
-from leveret.management.operations.cluster_rpc import ClusterRpc
-from leveret.management.operations.table import OperationTable
 from leveret.node.members.cluster_clock import ClusterClock
+from leveret.node.operations.cluster_rpc import ClusterRpc
+from leveret.node.operations.table import OperationTable
 from leveret.server import boot, consensus_stack
 from leveret.storage import Journal
 from leveret.transport import NodeId, Peers

@@ -10,7 +10,7 @@ import trio
 
 from chaos.simulation.process import CURRENT_PROCESS
 from leveret.management.operations.cluster.membership import cluster_remove
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.errors import OperationError
 from leveret.transport import NodeId
 
 if TYPE_CHECKING:

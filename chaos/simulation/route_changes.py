@@ -23,7 +23,7 @@ from leveret.amqp import ContentReceived, Event, MethodReceived, Properties, spe
 from leveret.amqp.fields import Table
 from leveret.broker.queues.provisional_ttl import PROVISIONAL_TTL_MIN_MS
 from leveret.management.operations.configuration import policies
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.errors import OperationError
 from leveret.transport import NodeId
 
 DROPPING_POLICIES: Final = ({"max-length": 1}, {"max-length-bytes": 30}, {"message-ttl": 1})

@@ -36,8 +36,8 @@ from chaos.simulation.world import AMQP_PORT, SimulatedCluster
 from chaos.workloads.balances import fetch_balances
 from leveret.amqp import ContentReceived, MethodReceived, Properties, spec
 from leveret.amqp.fields import Value
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues import listing
+from leveret.node.operations.errors import OperationError
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE, OutcomeRequest
 from leveret.transport import NodeId
 

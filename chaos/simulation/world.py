@@ -43,7 +43,6 @@ from leveret.actors.poller import Selector
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus import NEWEST_FORMAT
-from leveret.management.operations.errors import OperationError
 from leveret.node.configuration.sections import (
     AmqpSection,
     ConsensusSection,
@@ -57,6 +56,7 @@ from leveret.node.configuration.sections import (
 )
 from leveret.node.configuration.units import StaticMember
 from leveret.node.endpoints import Endpoints
+from leveret.node.operations.errors import OperationError
 from leveret.node.repair.folder import DataLost
 from leveret.server import boot
 from leveret.server.environment import Environment, ManagementServer

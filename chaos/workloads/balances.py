@@ -10,9 +10,9 @@ import trio
 
 from chaos.history import Balance
 from leveret.cli.exits import CommandError
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
+from leveret.node.operations.errors import OperationError
 
 QueueList = ClusterListing[QueueInfo]
 

@@ -11,7 +11,7 @@ from chaos.simulation.workload import SimulatedClients
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.management.operations.cluster.force_new_cluster import force_new_cluster
 from leveret.management.operations.cluster.membership import cluster_remove
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.errors import OperationError
 from leveret.transport import NodeId
 
 

@@ -12,7 +12,6 @@ import msgspec
 import trio
 
 from leveret.management.control_socket import ControlServer
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.replies import (
     ClusterStatus,
     GroupInfo,
@@ -24,7 +23,8 @@ from leveret.management.operations.replies import (
     Rates,
     Totals,
 )
-from leveret.management.operations.table import Arguments, OperationTable
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import Arguments, OperationTable
 from tests.support.waiting import WITHIN_S
 
 

@@ -19,7 +19,6 @@ from leveret.cli.formatting import format_bytes, format_duration, format_rate
 from leveret.cli.main import cli
 from leveret.cli.node_discovery import find_node
 from leveret.management.click_commands import OperationCommand, commands_of
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.registry import OPERATIONS, find_instances
 from leveret.management.operations.replies import (
     ClusterStatus,
@@ -34,6 +33,7 @@ from leveret.management.operations.replies import (
     RemovedNode,
     TransferResult,
 )
+from leveret.node.operations.errors import OperationError
 from tests.cli.canned_node import canned_node, cluster_status, node_status
 
 

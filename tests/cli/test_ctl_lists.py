@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
+from leveret.jobs.calls.removal import MoveResult
 from leveret.management.operations.connections.clients import (
     ChannelInfo,
     ClientInfo,
@@ -19,12 +20,12 @@ from leveret.management.operations.connections.clients import (
     ConnectionInfo,
     ConsumerInfo,
 )
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.queues.actions import MoveResult, _move_in_batches, move_messages
+from leveret.management.operations.queues.actions import _move_in_batches, move_messages
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.routing.exchanges import BindingInfo, ExchangeInfo
 from leveret.node.escaping import escape_invisible
+from leveret.node.operations.errors import OperationError
 from tests.cli.canned_node import canned_node, recording_node
 
 

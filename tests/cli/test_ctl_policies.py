@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from leveret.cli.main import cli
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.configuration.policies import PolicyInfo
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.catalog_access import ChangeOutcome
+from leveret.node.operations.errors import OperationError
 from tests.cli.canned_node import canned_node, recording_node
 
 LIMIT = '{"max-length":5}'

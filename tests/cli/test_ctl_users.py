@@ -13,9 +13,9 @@ from leveret.cli.main import cli
 from leveret.management.operations.accounts.limits import UserLimitsInfo
 from leveret.management.operations.accounts.topic_permissions import TopicPermissionInfo
 from leveret.management.operations.accounts.users import PermissionInfo, UserInfo
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.configuration.virtual_hosts import VirtualHostInfo
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.catalog_access import ChangeOutcome
+from leveret.node.operations.errors import OperationError
 from tests.cli.canned_node import canned_node, recording_node
 
 CREATED = ChangeOutcome(outcome="created")

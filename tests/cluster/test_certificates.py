@@ -15,8 +15,8 @@ import trustme
 
 from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.node.members.init_request import request_init
+from leveret.node.operations.catalog_access import ChangeOutcome
 from leveret.transport import CertificateAuthority, NodeId
 from tests.support import nodes
 from tests.support.cluster.ctl import data_of

@@ -12,11 +12,11 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.exits import OperationFailed
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.connections.clients import ClientInfo, ClosedCount
 from leveret.management.operations.queues.listing import PurgeResult, QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.routing.exchanges import BindingInfo, ExchangeInfo
+from leveret.node.operations.catalog_access import ChangeOutcome
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.ctl import data_of
 from tests.support.nodes import LeveretProcess

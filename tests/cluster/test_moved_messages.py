@@ -12,7 +12,7 @@ import pytest
 
 from leveret.cli.blocking_client import call_node_blocking
 from leveret.cli.exits import CommandError, OperationFailed
-from leveret.management.operations.queues.actions import MoveResult
+from leveret.jobs.calls.removal import MoveResult
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener

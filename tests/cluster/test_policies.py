@@ -8,9 +8,9 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.cli.blocking_client import call_node_blocking
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing, NodeStatus
+from leveret.node.operations.catalog_access import ChangeOutcome
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.ctl import data_of
 from tests.support.leaders import wait_spread

@@ -8,9 +8,9 @@ from collections import Counter
 import pika
 
 from leveret.cli.blocking_client import call_node_blocking
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.forwarding.processors import ProcessorInfo
 from leveret.management.operations.replies import ClusterListing
+from leveret.node.operations.catalog_access import ChangeOutcome
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.ctl import data_of
 from tests.support.waiting import WITHIN_S, wait_for

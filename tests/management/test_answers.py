@@ -10,8 +10,8 @@ import trio
 
 from leveret.client import connect
 from leveret.management.http import paging
-from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.queues import listing
+from leveret.node.operations.cluster_rpc import ClusterRpc
 from tests.support.http_api import managed
 
 

@@ -13,7 +13,7 @@ import trio
 
 from leveret.broker.queues.leader import log_limit, result_expiry
 from leveret.client import connect
-from leveret.management.operations import call_records
+from leveret.jobs.calls import records as call_records
 from leveret.task_protocol import entries
 from leveret.task_protocol.record_summary import RecordSummary, describe_record
 from leveret.tasks import App

@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from leveret.client import connect
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.table import SUPERUSER
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER
 from leveret.task_protocol.calls import call_message
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, RESULT_STREAM
 from leveret.testing.tasks import worker

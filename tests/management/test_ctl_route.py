@@ -7,8 +7,8 @@ from urllib.parse import quote
 
 from leveret.management.http.ctl import _matching_endpoint
 from leveret.management.http.routing import PATH_PARAMETER
-from leveret.management.operations.registry import OPERATIONS
-from leveret.management.operations.table import SUPERUSER
+from leveret.management.operations.registry import JOB_OPERATIONS, OPERATIONS
+from leveret.node.operations.table import SUPERUSER
 from tests.support.http_api import managed
 from tests.support.management.routes import GROUPS, NAMES, ROWS, USERS, peopled
 
@@ -45,6 +45,7 @@ async def test_an_operation_refuses_all_users_that_its_equivalent_refuses(autoju
 
 async def test_internal_and_local_operations_have_no_route(autojump_clock) -> None:
     names = [name for name, one in OPERATIONS.items() if name[:5] == "node " or not one.access]
+    names += JOB_OPERATIONS
     names += ["shutdown", "stop_app", "publish", "status", "move write_plan", "add_super_stream"]
     async with managed() as here:
         assert {404} == {await status_of(here.api, name) for name in names}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import trio
 
-from leveret.management.operations import call_places
-from leveret.management.operations.table import SUPERUSER
-from leveret.management.task_services.workflows import revoked_steps
+from leveret.jobs.calls import places as call_places
+from leveret.jobs.workflows import revoked_steps
+from leveret.node.operations.table import SUPERUSER
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.support.management.failed_calls import Mailer, add_user

@@ -10,7 +10,7 @@ from leveret.client import connect
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.monitoring.overview import ClusterHistory, ClusterSample
 from leveret.management.operations.sampling.rates import NodeSample
-from leveret.management.operations.table import OperationTable
+from leveret.node.operations.table import OperationTable
 from tests.support.http_api import managed
 
 

@@ -9,10 +9,11 @@ import pytest
 import trio
 
 from leveret.client import connect
-from leveret.management.operations import task_queues
+from leveret.jobs.index import task_queues
+from leveret.jobs.workflows import waiting
 from leveret.management.operations.queues import contents
 from leveret.management.operations.sampling import queue_history
-from leveret.management.operations.workflows import runs, waiting
+from leveret.management.operations.workflows import runs
 from leveret.tasks import App
 from leveret.testing.tasks import worker
 from tests.support.http_api import Api, managed

@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from leveret.management.operations.direct_channel import DirectChannel
+from leveret.node.operations.direct_channel import DirectChannel
 from tests.support.http_api import Api, managed
 
 GET = "/api/queues/%2F/q/get"

@@ -13,7 +13,7 @@ from typing import Any
 
 from leveret.client import connect
 from leveret.management.http import app
-from leveret.management.operations.table import OperationTable
+from leveret.node.operations.table import OperationTable
 from tests.support.http_api import managed
 from tests.support.management.routes import (
     GROUPS,

@@ -9,7 +9,7 @@ from urllib.parse import quote
 import pytest
 import trio
 
-from leveret.management.task_services.workflows import expiry, leftovers, wakeup_index
+from leveret.jobs.workflows import expiry, leftovers, wakeup_index
 from leveret.task_protocol.histories import retention
 from leveret.tasks import App, chord
 from leveret.tasks.workflows import UnknownRun

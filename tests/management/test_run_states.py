@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from leveret.management.task_services.workflows import run_states
+from leveret.jobs.workflows import run_states
 from leveret.task_protocol.histories.records import Reopen
 from leveret.tasks import App
 from leveret.tasks.workflows import Cancelled, UnknownRun

@@ -8,7 +8,7 @@ from urllib.parse import quote
 import pytest
 import trio
 
-from leveret.management.task_services.workflows import watchdog
+from leveret.jobs.workflows import watchdog
 from leveret.tasks import App
 from leveret.tasks.workflows import UnknownRun
 from leveret.testing.tasks import worker

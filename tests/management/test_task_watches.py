@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from leveret.client import Channel, Properties, connect
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.errors import OperationError
 from leveret.task_protocol.events import EXCHANGE
 from leveret.task_protocol.names import REPLY_EXCHANGE, REQUEST_EXCHANGE, RESULT_STREAM
 from tests.support.http_api import Api, managed

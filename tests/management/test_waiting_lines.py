@@ -7,7 +7,7 @@ import pytest
 
 from leveret.catalog import commands
 from leveret.catalog.machine import CatalogMachine
-from leveret.management.task_services.workflows.waiting_lines import LimitedRun, WaitingLines
+from leveret.jobs.workflows.waiting_lines import LimitedRun, WaitingLines
 from leveret.task_protocol.histories.places import RunLimit, decode_limits
 from leveret.transport.formats import NEWEST_FORMAT
 

@@ -10,7 +10,7 @@ import trio
 from leveret.catalog.commands import Bind
 from leveret.catalog.model import EMPTY_TABLE, RETAINED_STREAM
 from leveret.client import AccessRefused, PreconditionFailed, Properties, connect
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.errors import OperationError
 from leveret.protocols.mqtt.packets import Publish, SubscriptionRequest
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE, Answer
 from tests.protocols.mqtt.talk import join

@@ -10,7 +10,7 @@ import trustme
 
 from leveret.client import connect
 from leveret.management.operations.cluster.leave import cluster_leave
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.errors import OperationError
 from leveret.protocols.mqtt.packets import Publish, SubscriptionRequest
 from leveret.testing import broker, cluster
 from tests.protocols.mqtt.talk import join

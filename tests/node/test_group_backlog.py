@@ -13,8 +13,8 @@ from chaos.simulation.survivors import SurvivorClients
 from leveret.amqp import ContentReceived, Properties, spec
 from leveret.broker.queues.leader import groups
 from leveret.broker.queues.leader.settler import Settler
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.message_groups import purge_message_group
+from leveret.node.operations.errors import OperationError
 from leveret.storage import DamagedEntry, GroupLog
 from tests.support.node.restarts import A, ask, play, start, stop
 

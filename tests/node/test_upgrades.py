@@ -9,10 +9,10 @@ from leveret.broker.global_parameters import HOLD_FORMAT, make_set_parameter_com
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog import commands as c
 from leveret.catalog.model import NodeVersion, PasswordHash
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.table import SUPERUSER, Principal
 from leveret.node.members import upgrades
 from leveret.node.members.upgrades import POLL_INTERVAL_S, FormatUpgrader, raise_stored_format
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, Principal
 from leveret.server.listeners import ClientListeners
 from leveret.transport import Identity, NodeId
 from leveret.transport.formats import NEWEST_FORMAT, OLDEST_FORMAT

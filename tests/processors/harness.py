@@ -9,11 +9,11 @@ from typing import Any
 import trio
 
 from leveret.client import Connection, Message, connect
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.forwarding.processors import ProcessorInfo
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
-from leveret.management.operations.table import SUPERUSER
+from leveret.node.operations.catalog_access import ChangeOutcome
+from leveret.node.operations.table import SUPERUSER
 from tests.support.http_api import Managed, managed
 
 END_WITHIN_S = 120.0

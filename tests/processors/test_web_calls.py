@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from leveret.amqp import Properties, encode_record, encode_route
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.errors import OperationError
 from leveret.processors.definition import WebHookDefinition
 from leveret.processors.messages import InputMessage
 from leveret.processors.web_calls import WebCaller

@@ -20,9 +20,9 @@ from leveret.client import connect
 from leveret.consensus import GroupBackup
 from leveret.management.operations.cluster import backup
 from leveret.management.operations.cluster import status as cluster_status
-from leveret.management.operations.table import SUPERUSER, OperationTable
 from leveret.node import definitions
 from leveret.node.definitions import schema
+from leveret.node.operations.table import SUPERUSER, OperationTable
 from leveret.server.backup import back_up
 from leveret.server.restore import CannotRestore, restore
 from leveret.storage import CorruptJournal, CorruptSnapshot, RealDisk

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import trio
 
 from leveret.management.http.app import make_app
-from leveret.management.operations.table import OperationTable
+from leveret.node.operations.table import OperationTable
 from leveret.testing import cluster
 from leveret.testing.brokers import Cluster
 

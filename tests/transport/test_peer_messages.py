@@ -16,8 +16,8 @@ from leveret.broker.tracing import replication
 from leveret.catalog import apply_tracker
 from leveret.consensus.repair import forks
 from leveret.consensus.repair.protocol import REPAIR
-from leveret.management.operations.cluster_rpc import RUN_OPERATION
 from leveret.node.members import peer_metadata
+from leveret.node.operations.cluster_rpc import RUN_OPERATION
 from leveret.protocols.mqtt.retained import FIND_RETAINED
 from leveret.transport import Requests, RequestType, leases, typed_handler
 from tests.support.links import Links

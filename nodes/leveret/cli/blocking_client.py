@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from leveret.cli.node_requests import command_error, send_request
-from leveret.management.operations.encoding import decode_reply, encode_request
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.encoding import decode_reply, encode_request
+from leveret.node.operations.errors import OperationError
 
 
 def call_node_blocking[R](

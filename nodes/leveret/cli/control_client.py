@@ -12,9 +12,9 @@ import trio
 
 from leveret.cli.node_requests import command_error, translate_socket_errors
 from leveret.cli.reply_limits import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
-from leveret.management.operations.encoding import decode_reply, encode_request
-from leveret.management.operations.errors import OperationError
 from leveret.management.socket_path import short_socket_path
+from leveret.node.operations.encoding import decode_reply, encode_request
+from leveret.node.operations.errors import OperationError
 
 CHUNK_BYTES: Final = 256 * 1024
 

@@ -26,7 +26,6 @@ from leveret.cli.systemd import notify_systemd
 from leveret.common.parent_death import exit_with_parent
 from leveret.management.http.ports import ManagementSockets, bind_management_ports
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationTable
 from leveret.node.configuration.sections import NodeConfig
 from leveret.node.configuration.sources import Flag
 from leveret.node.endpoints import Endpoints
@@ -34,6 +33,7 @@ from leveret.node.logs import set_up_logging
 from leveret.node.machine.clock import MonotonicClock
 from leveret.node.machine.folder import FolderUnusable, extra_process_numbers, lock_folder
 from leveret.node.members.membership import read_membership_at
+from leveret.node.operations.table import OperationTable
 from leveret.node.recent_log import install_recent_log_handler
 from leveret.node.version import version
 from leveret.server.processes import ReusePortSockets, process_config

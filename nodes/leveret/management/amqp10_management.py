@@ -23,14 +23,14 @@ from leveret.broker.channels.operations import bindings, exchanges, names, queue
 from leveret.broker.connections.messages import Shutdown
 from leveret.broker.queues.messages import QueueFailed
 from leveret.catalog.catalog import ChangeRefused
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.queues.listing import (
     QueueInfo,
     delete_queue,
     list_queues,
     purge_queue,
 )
-from leveret.management.operations.table import OperationTable, Principal, requests_from
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import OperationTable, Principal, requests_from
 from leveret.protocols.amqp10.addresses import escape, unescape
 from leveret.protocols.amqp10.errors import Amqp10Error, to_amqp10_error
 from leveret.protocols.amqp10.management import ManagementRequest, ManagementResponse

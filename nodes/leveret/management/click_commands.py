@@ -12,7 +12,6 @@ from typing import Any, Literal, get_args, get_origin
 import click
 import msgspec
 
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.operation import (
     CommandHandler,
     CommandTarget,
@@ -25,6 +24,7 @@ from leveret.management.operations.operation import (
     columns_argument,
 )
 from leveret.management.operations.replies import ClusterListing
+from leveret.node.operations.catalog_access import ChangeOutcome
 
 TargetDecorator = Callable[[Callable[..., None]], Callable[..., None]]
 """A decorator that adds the node selection options, and passes a `CommandTarget` as `target`."""

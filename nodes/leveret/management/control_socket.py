@@ -20,10 +20,10 @@ from typing import Final
 import trio
 
 from leveret.broker.announcements.audit import Origin
-from leveret.management.operations.encoding import encode_error
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.table import OperationTable, requests_from
 from leveret.management.socket_path import SOCKET_FILE, short_socket_path
+from leveret.node.operations.encoding import encode_error
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import OperationTable, requests_from
 
 log = logging.getLogger(__name__)
 

@@ -38,44 +38,41 @@ from leveret.broker.queues.logs.spill import SpillStore
 from leveret.broker.routing.router import RouterRegistry
 from leveret.broker.tracing.spans import SpanCollector
 from leveret.consensus import Replicas, SafetyViolation
+from leveret.jobs.calls.abandoned_chords import ChordCleaner
+from leveret.jobs.calls.discarded_records import delete_records
+from leveret.jobs.index.call_index import CallIndex
+from leveret.jobs.index.task_index import StepTaskIndex
+from leveret.jobs.index.task_queues import TaskQueues
+from leveret.jobs.limits.requests import serve_task_limits
+from leveret.jobs.periodic_tasks import serve_periodic_tasks
+from leveret.jobs.revocations.confirmation import report_when_confirmed
+from leveret.jobs.revocations.deleted_calls import end_calls
+from leveret.jobs.revocations.requests import serve_revocations
+from leveret.jobs.unique_keys.requests import ClusterKeyInspector
+from leveret.jobs.workflows.admission import RunAdmission
+from leveret.jobs.workflows.cleaner import RunCleaner
+from leveret.jobs.workflows.expiry import is_replaceable_run
+from leveret.jobs.workflows.kept_signals import withdrawing_signals
+from leveret.jobs.workflows.revoked_steps import serve_revoked_steps
+from leveret.jobs.workflows.run_states import RunStateReader
+from leveret.jobs.workflows.watchdog import RunWatchdog
 from leveret.links.manager import LinkManager
 from leveret.management.amqp10_management import handle_management_request
 from leveret.management.control_socket import ControlServer
-from leveret.management.operations.call_index import CallIndex
 from leveret.management.operations.cluster.application import (
     add_app_operations,
     add_shutdown_operation,
 )
-from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.monitoring.audit import OperationAuditor
-from leveret.management.operations.operation import register_operations
 from leveret.management.operations.problem_state import ProblemState
 from leveret.management.operations.problems.listing import watch_problems
-from leveret.management.operations.registry import OPERATIONS
+from leveret.management.operations.registry import JOB_OPERATIONS, OPERATIONS, register_operations
 from leveret.management.operations.sampling.client_rates import sample_clients
 from leveret.management.operations.sampling.depths import local_depths
 from leveret.management.operations.sampling.exchange_rates import sample_exchanges
 from leveret.management.operations.sampling.queue_history import QueueStatsHistory
 from leveret.management.operations.sampling.rates import NodeRateMeter, RateTracker
-from leveret.management.operations.table import OperationTable
-from leveret.management.operations.task_index import StepTaskIndex
-from leveret.management.operations.task_queues import TaskQueues
-from leveret.management.task_services.abandoned_chords import ChordCleaner
-from leveret.management.task_services.discarded_records import delete_records
-from leveret.management.task_services.periodic_tasks import serve_periodic_tasks
-from leveret.management.task_services.revocations.confirmation import report_when_confirmed
-from leveret.management.task_services.revocations.deleted_calls import end_calls
-from leveret.management.task_services.revocations.requests import serve_revocations
-from leveret.management.task_services.task_limits import serve_task_limits
-from leveret.management.task_services.waiting_calls.requests import ClusterKeyInspector
-from leveret.management.task_services.workflows.admission import RunAdmission
-from leveret.management.task_services.workflows.cleaner import RunCleaner
-from leveret.management.task_services.workflows.expiry import is_replaceable_run
-from leveret.management.task_services.workflows.kept_signals import withdrawing_signals
-from leveret.management.task_services.workflows.revoked_steps import serve_revoked_steps
-from leveret.management.task_services.workflows.run_states import RunStateReader
-from leveret.management.task_services.workflows.watchdog import RunWatchdog
 from leveret.node.alarms import Alarms
 from leveret.node.auth_backends.chain import AuthChain
 from leveret.node.certificates import CertificateWatcher
@@ -108,6 +105,8 @@ from leveret.node.members.quorum import QuorumMonitor
 from leveret.node.members.roster import Roster
 from leveret.node.members.sightings import forget_sightings, open_witness, store_sightings
 from leveret.node.members.upgrades import FormatUpgrader
+from leveret.node.operations.cluster_rpc import ClusterRpc
+from leveret.node.operations.table import OperationTable
 from leveret.node.repair.catalog_copy import snapshot_catalog_after_changes
 from leveret.node.repair.folder import (
     DamagedFolder,
@@ -445,7 +444,7 @@ async def _run_broker(
                 stack, services, listeners, supervisor, peer_address, rpc, nursery=nursery
             )
             context.has_run_before = has_run_before
-            register_operations(operations, context, OPERATIONS.values())
+            register_operations(operations, context, (OPERATIONS | JOB_OPERATIONS).values())
             operations.auditor = OperationAuditor(context).run
             services.serve_periodic_tasks = partial(serve_periodic_tasks, operations)
             services.serve_task_limits = partial(serve_task_limits, context, operations)

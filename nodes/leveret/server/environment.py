@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.model import PasswordHash
     from leveret.management.operations.context import NodeContext
-    from leveret.management.operations.table import OperationTable
     from leveret.node.configuration.sections import NodeConfig
+    from leveret.node.operations.table import OperationTable
     from leveret.storage.syncers import Syncer
     from leveret.transport import Peers, SocketFactory
 

@@ -35,7 +35,6 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.model import PasswordHash
 from leveret.consensus import Replicas
-from leveret.management.operations.catalog_access import refusal_to_error
 from leveret.node.configuration.sections import (
     AmqpSection,
     NodeConfig,
@@ -59,6 +58,7 @@ from leveret.node.definitions.schema import (
 )
 from leveret.node.members.membership import Membership, MembershipError
 from leveret.node.members.upgrades import node_version_of, raise_stored_format
+from leveret.node.operations.catalog_access import refusal_to_error
 from leveret.transport import Identity, NodeId, OutdatedFolder
 from leveret.transport.identity import Address
 

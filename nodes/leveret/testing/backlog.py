@@ -14,7 +14,7 @@ from leveret.amqp.delivery import Record as Message
 from leveret.broker.clients.services import BrokerServices
 from leveret.broker.queues.interfaces import read_record
 from leveret.catalog.model import Queue
-from leveret.management.operations.workflows.history import HistoryMessage
+from leveret.jobs.workflows.history import HistoryMessage
 from leveret.task_protocol.histories.records import Timer
 
 from .trio_thread import wait_for_future

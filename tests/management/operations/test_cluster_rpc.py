@@ -9,9 +9,9 @@ from typing import NamedTuple
 import pytest
 import trio
 
-from leveret.management.operations.cluster_rpc import PEER_CHANNEL, ClusterRpc
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.table import Arguments, NoArguments, OperationTable
+from leveret.node.operations.cluster_rpc import PEER_CHANNEL, ClusterRpc
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import Arguments, NoArguments, OperationTable
 from leveret.transport import NodeId
 from tests.consensus.mail import Net
 

@@ -20,9 +20,9 @@ from leveret.management.control_socket import (
     LINE_BYTES_MAX,
     ControlServer,
 )
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.table import Arguments, NoArguments, OperationTable
 from leveret.management.socket_path import PATH_BYTES_MAX, SOCKET_FILE
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import Arguments, NoArguments, OperationTable
 
 
 class Move(Arguments, frozen=True):

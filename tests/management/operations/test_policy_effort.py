@@ -8,7 +8,7 @@ from leveret.catalog import CatalogMachine
 from leveret.catalog import commands as c
 from leveret.catalog.model import CatalogModel, PasswordHash
 from leveret.management.operations.configuration import policies
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.errors import OperationError
 
 NESTED = r"^(\w+[.]?)+-dlq$"
 

@@ -14,9 +14,9 @@ from selenium.webdriver.support.ui import Select
 
 from leveret.client import ClientError, Properties, connect
 from leveret.management.http.sessions import Authenticator, session_ended
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import Operation
+from leveret.node.operations.errors import OperationError
 from leveret.task_protocol.events import EXCHANGE
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.sending.planner import chord_parts_queue

@@ -10,7 +10,7 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
 from leveret.cli.blocking_client import call_node_blocking
-from leveret.management.operations.catalog_access import ChangeOutcome
+from leveret.node.operations.catalog_access import ChangeOutcome
 from tests.support.cluster.ctl import data_of
 from tests.support.nodes import LeveretProcess
 from tests.support.waiting import WITHIN_S

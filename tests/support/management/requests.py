@@ -7,7 +7,7 @@ import ssl
 import trio
 
 from leveret.broker.announcements import audit
-from leveret.management.operations.table import SUPERUSER, requests_from
+from leveret.node.operations.table import SUPERUSER, requests_from
 
 CALL = (
     "GET {} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"

@@ -6,16 +6,16 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.management.operations.errors import OperationError
+from leveret.jobs.revocations.confirmation import read_states
 from leveret.management.operations.monitoring import failed_calls
 from leveret.management.operations.queues.actions import cancel_delayed, discard_messages
 from leveret.management.operations.queues.call_purge import select_calls
 from leveret.management.operations.queues.deletion import delete_previewed_queue, preview_deletion
-from leveret.management.operations.queues.leaders import LeaderTooOld, call_queue_leader
 from leveret.management.operations.queues.message_groups import purge_message_group
 from leveret.management.operations.queues.messages import peek
 from leveret.management.operations.queues.selection import purge_selection, select_messages
-from leveret.management.task_services.revocations.confirmation import read_states
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import LeaderTooOld, call_queue_leader
 from leveret.server import boot
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX

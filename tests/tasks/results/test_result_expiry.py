@@ -7,7 +7,7 @@ import trio
 
 from leveret import client
 from leveret.broker.queues.leader import result_expiry
-from leveret.management.task_services import abandoned_chords
+from leveret.jobs.calls import abandoned_chords
 from leveret.task_protocol import clock, lifetimes
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta

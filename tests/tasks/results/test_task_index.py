@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.management.operations import task_index
-from leveret.management.operations.task_queues import TaskQueues
+from leveret.jobs.index import task_index
+from leveret.jobs.index.task_queues import TaskQueues
 from tests.support.http_api import managed
 
 

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from leveret.amqp import Properties
+from leveret.jobs.calls.labels import LabelFilter
 from leveret.management.operations.access_rules import history_queue_candidates
-from leveret.management.operations.labels import LabelFilter
 from leveret.task_protocol.histories.names import history_queue_name
 from leveret.task_protocol.histories.signal_keys import keyed_id
 from leveret.task_protocol.keys import key_forms, key_text, short_key

@@ -10,9 +10,9 @@ import trio
 from leveret.amqp import Properties
 from leveret.broker.queues.leader.sessions import SessionKeeper
 from leveret.client import connect
-from leveret.management.operations.workflows.history import load_history
-from leveret.management.task_services.revocations.store import RevocationStore
-from leveret.management.task_services.workflows import revoked_steps, step_revocation
+from leveret.jobs.revocations.store import RevocationStore
+from leveret.jobs.workflows import revoked_steps, step_revocation
+from leveret.jobs.workflows.history import load_history
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.result_reader import Report

@@ -5,8 +5,8 @@ import trio
 
 from leveret.client import lowlevel
 from leveret.extensions.task_limits import Backlog, Declaration, FollowLimits, LimitsReply, Numbers
-from leveret.management.operations.catalog_access import change_catalog_batch
-from leveret.management.task_services import task_limits
+from leveret.jobs.limits import requests as task_limits
+from leveret.node.operations.catalog_access import change_catalog_batch
 from leveret.tasks import App, Limit
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.worker import Worker

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.management.operations import call_index, task_queues
+from leveret.jobs.index import call_index, task_queues
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.transport.revocations import revoke
 from leveret.testing import cluster

@@ -24,7 +24,7 @@ import trio
 from trio._core._run import _r
 from trio.testing import MockClock
 
-from leveret.management.task_services.workflows.watchdog import RunWatchdog
+from leveret.jobs.workflows.watchdog import RunWatchdog
 from leveret.task_protocol import clock
 from leveret.tasks.workflows import RunEnded
 from tests.support.http_api import managed

@@ -23,7 +23,7 @@ from trio._core._run import _r
 from trio.testing import MockClock
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
-from leveret.management.task_services.workflows.watchdog import RunWatchdog
+from leveret.jobs.workflows.watchdog import RunWatchdog
 from leveret.testing import cluster
 from tests.support.tasks.ids import counted_bytes
 from tests.tasks.kills import EPOCH, kill_nodes

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.management.task_services.workflows import run_states
+from leveret.jobs.workflows import run_states
 from leveret.tasks import App
 from leveret.tasks.workflows import NoAnswer, RunEnded
 from leveret.tasks.workflows.activation import WorkflowActivation

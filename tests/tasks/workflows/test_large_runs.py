@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from leveret.client import connect
-from leveret.management.task_services.workflows import watchdog
+from leveret.jobs.workflows import watchdog
 from leveret.tasks.workflows import large_runs, reader, wakeup_consumer
 from leveret.tasks.workflows.activation import WorkflowActivation
 from leveret.tasks.workflows.wakeup_consumer import WakeupConsumer

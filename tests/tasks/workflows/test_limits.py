@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 
-from leveret.management.task_services.workflows.admission import RunAdmission
+from leveret.jobs.workflows.admission import RunAdmission
 from leveret.tasks import App, Limit
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.workflows import Cancelled, RunExists, TimedOut, activation

@@ -11,8 +11,8 @@ import trio
 
 from leveret.cli.control_client import ControlClient
 from leveret.cli.local.nodes import LocalNode
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.replies import LocalGroupStatus, NodeStatus
+from leveret.node.operations.errors import OperationError
 
 POLL_INTERVAL_S: Final = 0.5
 REPLY_TIMEOUT_S: Final = 1.0

@@ -23,7 +23,7 @@ from leveret.cli.output import echo_escaped
 from leveret.cli.tasks.app import translate_project_errors, with_app
 from leveret.client.address import parse_url
 from leveret.management.operations.operation import Operation
-from leveret.management.operations.workflows.history import read_history
+from leveret.management.operations.workflows.lookup import read_history
 from leveret.management.operations.workflows.runs import OPEN_STATE, list_runs
 from leveret.node.escaping import escape_invisible
 from leveret.node.plurals import agree

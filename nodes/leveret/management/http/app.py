@@ -23,9 +23,7 @@ from leveret.actors import paced
 from leveret.broker.announcements.audit import log as audit_log
 from leveret.management.http.paging import list_response, select_columns
 from leveret.management.http.routing import Route
-from leveret.management.operations.catalog_access import CreateOnly, current_create_only
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import (
     ApiCall,
     HttpError,
@@ -34,10 +32,16 @@ from leveret.management.operations.http_call import (
     not_found,
 )
 from leveret.management.operations.monitoring.overview import ClusterHistory
-from leveret.management.operations.operation import register_operations
-from leveret.management.operations.registry import OPERATIONS, find_instances, operations_in
+from leveret.management.operations.registry import (
+    OPERATIONS,
+    find_instances,
+    operations_in,
+    register_operations,
+)
 from leveret.management.operations.rows import Rows
-from leveret.management.operations.table import OperationTable, Principal, requests_from
+from leveret.node.operations.catalog_access import CreateOnly, current_create_only
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import OperationTable, Principal, requests_from
 
 from . import event_stream, metrics, websockets
 from .oauth_login import OAuthLogin

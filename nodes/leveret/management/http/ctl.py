@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from leveret.actors import paced
 from leveret.management.operations.access_rules import Tag, check_tag, has_tag
 from leveret.management.operations.configuration.virtual_hosts import list_vhosts
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, HttpReply, bad_request, check_json_size
 from leveret.management.operations.operation import Operation
 from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.registry import OPERATIONS
+from leveret.node.operations.errors import OperationError
 
 from .routing import OperationRoute, plain_route, routes_of
 

@@ -17,8 +17,8 @@ from starlette.requests import Request
 from starlette.responses import StreamingResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import HttpError, bad_request
+from leveret.node.operations.errors import OperationError
 
 from .sessions import Authenticator
 

@@ -14,14 +14,14 @@ import msgspec
 import trio
 
 from leveret.catalog.commands import ClearParameter, SetParameter
-from leveret.management.operations.catalog_access import (
+from leveret.management.operations.context import NodeContext
+from leveret.node.definitions.policies import ENDED_SESSION
+from leveret.node.operations.catalog_access import (
     CHANGE_TIMEOUT_S,
     change_catalog_batch,
     read_catalog,
 )
-from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
-from leveret.node.definitions.policies import ENDED_SESSION
+from leveret.node.operations.errors import OperationError
 from leveret.storage import SyncFailed
 
 log = logging.getLogger(__name__)

@@ -8,9 +8,9 @@ from typing import Final
 
 from starlette.responses import Response
 
-from leveret.management.operations.encoding import encode_json
-from leveret.management.operations.errors import ErrorKind, OperationError
 from leveret.management.operations.http_call import HttpError
+from leveret.node.operations.encoding import encode_json
+from leveret.node.operations.errors import ErrorKind, OperationError
 
 _HTTP_ERROR_BY_KIND: Final[dict[ErrorKind, tuple[int, str]]] = {
     "malformed": (400, "bad_request"),

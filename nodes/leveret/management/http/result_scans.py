@@ -20,7 +20,6 @@ from leveret.amqp.delivery import Record
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.direct_channel import DirectChannel
 from leveret.management.operations.task_reports import (
     RESULT_BYTES_MAX,
     TEXT_LENGTH_MAX,
@@ -28,6 +27,7 @@ from leveret.management.operations.task_reports import (
     decode_record,
     headers_of,
 )
+from leveret.node.operations.direct_channel import DirectChannel
 from leveret.task_protocol import states
 from leveret.task_protocol.events import State, Task
 from leveret.task_protocol.histories.names import QUEUE_PREFIX

@@ -12,7 +12,6 @@ from typing import Any, Final, cast, get_type_hints
 import msgspec
 
 from leveret.management.operations.access_rules import Tag, check_tag
-from leveret.management.operations.catalog_access import ChangeOutcome, CreatedOutcome
 from leveret.management.operations.http_call import (
     BODY_BYTES_MAX,
     EMPTY_TABLE,
@@ -29,6 +28,7 @@ from leveret.management.operations.operation import (
 )
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import Rows, find_row
+from leveret.node.operations.catalog_access import ChangeOutcome, CreatedOutcome
 
 Handler = Callable[..., Awaitable[object]]
 """Returns None or a `ChangeOutcome` for a bare status, an `HttpReply`, `Rows`, or any JSON

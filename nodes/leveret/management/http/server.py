@@ -14,7 +14,7 @@ from starlette.types import ASGIApp
 from leveret.broker.connections.accept_loop import accept_connections
 from leveret.broker.connections.proxy_protocol import Networks
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.table import OperationTable
+from leveret.node.operations.table import OperationTable
 
 from .app import make_app, make_metrics_app, make_websocket_app
 from .connection import HttpConnection

@@ -34,9 +34,9 @@ from leveret.broker.password_checks import FailedLogins
 from leveret.catalog.model import User
 from leveret.management.operations.access_rules import check_tag
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import HttpError, bad_request, read_body
-from leveret.management.operations.table import Principal
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import Principal
 from leveret.transport.listener import is_loopback
 
 from .connection import fail_after_of, http_connection_of

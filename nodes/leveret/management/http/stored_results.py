@@ -28,7 +28,7 @@ from leveret.task_protocol.results import (
 if TYPE_CHECKING:
     from leveret.catalog.model import Queue
     from leveret.management.operations.context import NodeContext
-    from leveret.management.operations.direct_channel import DirectChannel
+    from leveret.node.operations.direct_channel import DirectChannel
 
 STEP_RESULTS: Final = 32
 _USUAL_BYTES_MAX: Final = 1024

@@ -23,8 +23,6 @@ from leveret.amqp.system_queues import system_mark
 from leveret.broker.outside_users import Rules
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.model import Permission, TopicPermission
-from leveret.management.operations.direct_channel import DirectChannel, direct_channel
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, HttpError
 from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.queues.messages import BODY_BYTES_MAX, MessageInfo, peek
@@ -34,6 +32,8 @@ from leveret.management.operations.task_reports import (
     short_repr,
     truncate_event,
 )
+from leveret.node.operations.direct_channel import DirectChannel, direct_channel
+from leveret.node.operations.errors import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.events import (
     EXCHANGE,

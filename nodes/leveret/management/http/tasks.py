@@ -16,17 +16,9 @@ from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.operations import revoked_calls
 from leveret.broker.clients.worker_roster import WorkerInfo
 from leveret.extensions.revocations import Release, Revoke, Revoked
-from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS, may_use
-from leveret.management.operations.call_places import CallMessage, current_state, find_messages
-from leveret.management.operations.catalog_access import read_catalog_requiring
-from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.jobs.calls.places import CallMessage, current_state, find_messages
+from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.direct_channel import (
-    NOT_FOUND,
-    direct_channel,
-    publish_refused_error,
-)
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import (
     BODY_BYTES_MAX,
     ApiCall,
@@ -49,6 +41,11 @@ from leveret.management.operations.rows import JsonObject, pick_fields
 from leveret.management.operations.sampling.rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
 from leveret.management.operations.task_limits import format_limit, reached_limits
 from leveret.management.operations.task_reports import task_json
+from leveret.node.operations.catalog_access import read_catalog_requiring
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.direct_channel import NOT_FOUND, direct_channel, publish_refused_error
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.permissions import may_use
 from leveret.task_protocol import states
 from leveret.task_protocol.calls import call_message
 from leveret.task_protocol.events import Task, Worker

@@ -11,26 +11,22 @@ The tags are RabbitMQ's:
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any, Final, Literal
 
 from leveret.broker.access import AccessError, ResourceRefused
 from leveret.broker.access import AccessRight as Permission
-from leveret.broker.announcements.event_exchange import EVENT_EXCHANGE, EVENT_EXCHANGES
 from leveret.broker.channels.operations.names import locked_queue_error
-from leveret.broker.outside_users import settle
 from leveret.broker.stream_arguments import is_stream, not_supported_error
+from leveret.node.operations.catalog_access import vhost_not_found
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import Principal
 from leveret.task_protocol.histories.names import history_queue_name
 from leveret.task_protocol.keys import fold_uuid
-from leveret.task_protocol.names import REVOCATION_STREAM
 
-from .catalog_access import vhost_not_found
 from .context import NodeContext
-from .errors import OperationError
 from .replies import ClusterListing
-from .table import SUPERUSER, Principal, current_principal
 
 Tag = Literal["administrator", "monitoring", "policymaker", "management"]
 
@@ -91,50 +87,6 @@ def is_own_name(context: NodeContext, principal: Principal, name: str | None) ->
         or outside_user.is_in_catalog
         or context.catalog.model.user(principal.user) is None
     )
-
-
-async def may_use_queue(context: NodeContext, vhost: str, queue: str, right: Permission) -> bool:
-    """Return whether the user of the current request has a permission on a queue."""
-    return await may_use(context, vhost, "queue", queue, right)
-
-
-async def may_use(
-    context: NodeContext,
-    vhost: str,
-    kind: Literal["queue", "exchange"],
-    name: str,
-    right: Permission,
-) -> bool:
-    """Return whether the user of the current request has a permission on a queue or exchange."""
-    if (principal := current_principal.get()) is SUPERUSER:
-        return True
-    user = principal.subject
-    try:
-        await settle(user, partial(context.access.check_resource, user, vhost, kind, name, right))
-    except ResourceRefused:
-        return False
-    return True
-
-
-async def may_revoke(context: NodeContext, vhost: str) -> bool:
-    """Return whether the user of the current request may revoke calls."""
-    may_call = await may_use(context, vhost, "exchange", "amq.default", "write")
-    return may_call and await may_use_queue(context, vhost, REVOCATION_STREAM, "configure")
-
-
-async def may_read_topic(context: NodeContext, vhost: str, exchange: str, key: str) -> bool:
-    """Return whether topic permissions let the user of the current request read a routing key."""
-    known = context.catalog.model.exchange(vhost, exchange)
-    principal = current_principal.get()
-    if principal is SUPERUSER or (known and known.type != "topic"):
-        return True
-    user = principal.subject
-    name = EVENT_EXCHANGE if exchange in EVENT_EXCHANGES else exchange
-    try:
-        await settle(user, partial(context.access.check_topic, user, vhost, name, key, "read"))
-    except ResourceRefused:
-        return False
-    return True
 
 
 class AccessRule:

@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final
 
 import click
 import msgspec
 import trio
 
+from leveret.node.operations.errors import OperationError
 from leveret.node.plurals import Count, were
-from leveret.task_protocol.bulk import BATCH_MAX, DEFAULT_RATE, LABELS_MARK, Request, Selection
+from leveret.task_protocol.bulk import BATCH_MAX, DEFAULT_RATE, Request, Selection
 
-from .errors import OperationError
 from .operation import CommandTarget, Operation
 
 FAILOVER_TIMEOUT_S: Final = 8.0
 RETRY_DELAY_S: Final = 0.2
-BATCH_TIME_LIMIT_S: Final = 1.0
 BatchLimit = Annotated[int, msgspec.Meta(ge=1, le=BATCH_MAX)]
 BULK_OPTIONS: Final = (
     click.Option(
@@ -31,48 +29,6 @@ BULK_OPTIONS: Final = (
         help="At most N per second.",
     ),
 )
-
-
-class BatchResult(msgspec.Struct, kw_only=True):
-    """The result of one request of a bulk action. `next` is None after the last batch."""
-
-    matched: int = 0
-    changed: int = 0
-    start: str = ""
-    next: str | None = None
-    skipped: str = ""
-    """Why the items of this request were left as they are, if they were."""
-    remedy: str = ""
-    """How to include those items on the command line."""
-    warning: str = ""
-    """Why the change may not have the intended effect."""
-
-
-class Cursor(NamedTuple):
-    """The numbers of the items that remain, and the time from which ages are measured."""
-
-    after: int
-    until: int
-    now_ms: int
-
-    @classmethod
-    def parse(cls, text: str) -> Cursor:
-        """Read a cursor that `describe` has written."""
-        text = text.removesuffix(LABELS_MARK)
-        if not re.fullmatch(r"([0-9]{1,18}\.){2}[0-9]{1,18}", text):
-            raise OperationError("refused", "the cursor must be `start` or `next` of a reply")
-        return cls(*map(int, text.split(".")))
-
-    @staticmethod
-    def of_only(number: int) -> str:
-        """Return the text of a cursor that covers one item, for a request without ages."""
-        return f"{number - 1}.{number}.0"
-
-    def describe(self, result: BatchResult, last: int, *, by_labels: bool = False) -> None:
-        """Set the cursors of a batch that has ended at the item `last`."""
-        end = f"{self.until}.{self.now_ms}{LABELS_MARK if by_labels else ''}"
-        result.start = f"0.{end}"
-        result.next = f"{last}.{end}" if last < self.until else None
 
 
 async def repeat_through_failover[R](attempt: Callable[[], Awaitable[R]]) -> tuple[R, bool]:

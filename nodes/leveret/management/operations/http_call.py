@@ -11,11 +11,11 @@ from urllib.parse import unquote, unquote_plus
 import msgspec
 
 from leveret.actors import Pacer, paced
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import OperationTable, Principal
 
 from .context import NodeContext
-from .errors import OperationError
 from .operation import Operation
-from .table import OperationTable, Principal
 
 if TYPE_CHECKING:  # Starlette is slow to import, and `leveret ctl` loads this module
     from starlette.requests import Request

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Annotated, Final
@@ -10,37 +9,37 @@ from typing import Annotated, Final
 import msgspec
 
 from leveret.actors import paced
-from leveret.broker.access import AccessRight
 from leveret.broker.task_limits import (
     SET_AT_MOST,
     SET_RATE,
     SETTER,
     Setter,
-    pause_command,
     put_command,
     resume_command,
 )
 from leveret.catalog.commands import ClearParameter, Command
 from leveret.catalog.model import Entity
 from leveret.extensions.task_limits import LimitStatus, Numbers, Pause, read_rate
+from leveret.jobs.limits.changes import (
+    change_limit,
+    find_limit,
+    may_use_limit,
+    pause_limit,
+)
+from leveret.node.operations.catalog_access import read_catalog_requiring
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import current_origin
 from leveret.task_protocol.keys import key_forms, short_key
-from leveret.task_protocol.limits import LIMIT_QUEUE_PREFIX, QUEUE_NAME_PART_MAX
 
-from .access_rules import VHOST_CONTENTS_ACCESS, may_use_queue
-from .catalog_access import change_catalog_batch, read_catalog_requiring
+from .access_rules import VHOST_CONTENTS_ACCESS
 from .context import NodeContext
-from .errors import OperationError
 from .operation import CommandTarget, Option, VhostArgument, operation
 from .rows import format_utc_time
-from .table import current_origin
 
 SUBJECT: Final = "Limits of tasks"
 ENDPOINT: Final = "/api/task-limits/{vhost}/{name}"
 PERMITS_MAX: Final = 100_000
 """The highest `at_most`, and the highest rate of calls per second. Each permit is a message."""
-PAUSE_MAX_S: Final = 7 * 86_400
-PAUSES_MAX: Final = 1_000
-"""How many keys of one limit may be paused. Each worker gets them all with each change."""
 KEYS_SHOWN: Final = 3
 
 KeyOption = Annotated[str | None, Option("Only the calls with this value of limit_by.")]
@@ -72,13 +71,6 @@ class Resumed(msgspec.Struct, frozen=True):
     pauses: tuple[Pause, ...]
 
 
-async def may_use_limit(context: NodeContext, vhost: str, name: str, right: AccessRight) -> bool:
-    """Return whether the current user has a permission on the queues of a limit."""
-    any_digest = "0" * 32
-    queue = f"{LIMIT_QUEUE_PREFIX}{name[:QUEUE_NAME_PART_MAX]}.{any_digest}"
-    return await may_use_queue(context, vhost, queue, right)
-
-
 @operation(access=VHOST_CONTENTS_ACCESS, http=("GET /api/task-limits/{vhost}", f"GET {ENDPOINT}"))
 async def list_task_limits(context: NodeContext, vhost: VhostArgument) -> list[TaskLimit]:
     """List the limits of tasks and workflows, with their numbers and pauses."""
@@ -107,7 +99,7 @@ async def set_task_limit(
     Examples:
       leveret ctl set_task_limit api --at-most 12
     """
-    code = (await _find(context, vhost, name)).declared
+    code = (await find_limit(context, vhost, name)).declared
     commands: list[Command[Entity]] = []
     if at_most is not None:
         if not code.at_most:
@@ -134,7 +126,7 @@ async def reset_task_limit(
     context: NodeContext, vhost: VhostArgument, name: str, if_set_ms: int | None = None
 ) -> TaskLimit:
     """Give a limit the numbers of its code again."""
-    await _find(context, vhost, name)
+    await find_limit(context, vhost, name)
     _check_setter(context, vhost, name, if_set_ms)
     commands = [ClearParameter(vhost, one, name) for one in (SET_AT_MOST, SET_RATE, SETTER)]
     return await _change(context, vhost, name, commands)
@@ -149,26 +141,7 @@ async def pause_task_limit(
     Examples:
       leveret ctl pause_task_limit api 600 --key acme
     """
-    if not 0 <= seconds <= PAUSE_MAX_S:
-        raise OperationError("refused", f"a pause lasts between 0 and {PAUSE_MAX_S:,} seconds")
-    status = await _find(context, vhost, name, key)
-    key = key and short_key(key)
-    now_ms = context.clock.now_ms()
-    pause = Pause(key, now_ms + math.ceil(seconds * 1000) + 1)  # The clock rounds down.
-    if any(one.key == key and one.until_ms >= pause.until_ms for one in status.pauses):
-        return await _row(context, vhost, status)
-    outdated = [one for one in status.pauses if one.key == key or one.until_ms <= now_ms]
-    if key is not None and len(status.pauses) - len(outdated) >= PAUSES_MAX:
-        raise OperationError(
-            "refused",
-            f"{PAUSES_MAX:,} keys of the limit {name} are paused already",
-            remedy="pause the whole limit",
-        )
-    commands = [
-        pause_command(vhost, name, pause),
-        *(resume_command(vhost, name, one) for one in outdated),
-    ]
-    return await _change(context, vhost, name, commands)
+    return await _row(context, vhost, await pause_limit(context, vhost, name, seconds, key))
 
 
 @operation(access=VHOST_CONTENTS_ACCESS, http=f"POST {ENDPOINT}/resume")
@@ -180,7 +153,7 @@ async def resume_task_limit(
     only: list[Pause] | None = None,
 ) -> Resumed:
     """End all pauses of a limit, or that of one key."""
-    status = await _find(context, vhost, name, key)
+    status = await find_limit(context, vhost, name, key)
     now_ms = context.clock.now_ms()
     ended = [one for one in status.pauses if key is None or _has_key(one, key)]
     if only is not None:
@@ -189,27 +162,6 @@ async def resume_task_limit(
     commands = [resume_command(vhost, name, one) for one in ended]
     limit = await _change(context, vhost, name, commands)
     return Resumed(len({one.key for one in ended if one.until_ms > now_ms}), limit.pauses)
-
-
-async def _find(context: NodeContext, vhost: str, name: str, key: str | None = None) -> LimitStatus:
-    """Return a limit that the current user may change."""
-    await read_catalog_requiring(context, vhost=vhost)
-    if not await may_use_limit(context, vhost, name, "configure"):
-        raise OperationError(
-            "forbidden",
-            f"changing the limit {name} needs the permission configure on the queues "
-            f"{LIMIT_QUEUE_PREFIX}{name}.*",
-        )
-    status = context.services.task_limits.of(vhost).statuses.get(name)
-    if status is None:
-        raise OperationError(
-            "not_found",
-            f'no worker has declared a limit "{name}" in virtual host "{vhost}"',
-            remedy="start a worker with a task that has it, or see `leveret ctl list_task_limits`",
-        )
-    if key is not None and not status.has_keys:
-        raise OperationError("refused", f"the limit {name} has no limit_by", remedy="omit the key")
-    return status
 
 
 def _has_key(pause: Pause, key: str) -> bool:
@@ -250,11 +202,7 @@ def _check_rate(name: str, text: str, code: Numbers) -> None:
 async def _change(
     context: NodeContext, vhost: str, name: str, commands: Sequence[Command[Entity]]
 ) -> TaskLimit:
-    """Apply commands on all nodes. A deletion may find its object gone already."""
-    for result in await change_catalog_batch(context, commands):
-        if isinstance(result, OperationError) and result.kind != "not_found":
-            raise result
-    return await _row(context, vhost, await _find(context, vhost, name))
+    return await _row(context, vhost, await change_limit(context, vhost, name, commands))
 
 
 async def _row(context: NodeContext, vhost: str, status: LimitStatus) -> TaskLimit:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from .errors import OperationError
+from leveret.node.operations.errors import OperationError
 
 DIGITS_MAX: Final = 18
 """The maximum number of digits, so that the number fits into 64 bits. Without a limit, `int` would

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from functools import cached_property, partial
+from functools import partial
 from typing import (
     Annotated,
     Any,
@@ -19,15 +19,16 @@ from typing import (
     NoReturn,
     Protocol,
     get_args,
-    get_type_hints,
 )
 
 import click
 import msgspec
 
+from leveret.node.operations.operation import NodeOperation
+from leveret.node.operations.table import OperationTable
+
 from .access_rules import AccessRule
 from .context import NodeContext
-from .table import OperationTable
 
 
 class SecretArgument(NamedTuple):
@@ -135,7 +136,7 @@ class RouteHandler(NamedTuple):
     body_bytes_max: int | None
 
 
-class Operation[**P, R]:
+class Operation[**P, R](NodeOperation[NodeContext, P, R]):
     """An operation's function, with the metadata that the management interfaces need.
 
     Calling the object calls the function. If the attributes below aren't flexible enough, use the
@@ -166,8 +167,7 @@ class Operation[**P, R]:
         columns: tuple[str, ...],
         selectable_columns: bool,
     ) -> None:
-        self.function = function
-        self.name = name
+        super().__init__(function, name=name)
         self.access = access
         self.http_equivalent = http_equivalent
         self.success_message = success_message
@@ -229,42 +229,23 @@ class Operation[**P, R]:
 
         return add
 
-    async def __call__(self, context: NodeContext, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return await self.function(context, *args, **kwargs)
-
-    @cached_property
-    def parameters(self) -> Mapping[str, inspect.Parameter]:
-        """The function's parameters after the context, with resolved type hints."""
-        _, *rest = inspect.signature(self.function).parameters.values()
-        return {one.name: one.replace(annotation=self._type_hints[one.name]) for one in rest}
-
-    @cached_property
-    def arguments_type(self) -> type[msgspec.Struct]:
-        """The struct type that a request's arguments are converted to."""
-        fields = [
-            (one.name, one.annotation)
-            if one.default is one.empty
-            else (one.name, one.annotation, one.default)
-            for one in self.parameters.values()
-        ]
-        return msgspec.defstruct(
-            self.name, fields, frozen=True, kw_only=True, forbid_unknown_fields=True
+    def register(self, table: OperationTable, context: NodeContext) -> None:
+        """Also let the users run the operation who satisfy its access rule."""
+        if self.access is None:
+            super().register(table, context)
+            return
+        table.add(
+            self.name,
+            self.arguments_type,
+            partial(self.function, context),
+            check_access=partial(self.access.check, context),
+            filter_reply=partial(self.access.filter_reply, context),
         )
 
     @property
     def is_remote(self) -> bool:
         """Whether `leveret ctl --url` can run the operation."""
         return bool(self.http_equivalent) or any(one.http for one in self.variants)
-
-    @property
-    def reply(self) -> type[R]:
-        """The function's return type."""
-        kind: type[R] = self._type_hints["return"]
-        return kind
-
-    @cached_property
-    def _type_hints(self) -> dict[str, Any]:
-        return get_type_hints(self.function, localns={"NodeContext": object}, include_extras=True)
 
 
 def operation[**P, R](
@@ -296,20 +277,6 @@ def operation[**P, R](
 
 def _as_tuple(http: str | tuple[str, ...]) -> tuple[str, ...]:
     return (http,) if isinstance(http, str) else http
-
-
-def register_operations(
-    table: OperationTable, context: NodeContext, operations: Iterable[Operation[Any, Any]]
-) -> None:
-    """Add operations to a node's operation table."""
-    for one in operations:
-        run = partial(one.function, context)
-        if one.access is None:
-            table.add(one.name, one.arguments_type, run)
-        else:
-            check = partial(one.access.check, context)
-            seen = partial(one.access.filter_reply, context)
-            table.add(one.name, one.arguments_type, run, check_access=check, filter_reply=seen)
 
 
 def cli_annotation(

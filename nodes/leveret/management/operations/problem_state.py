@@ -138,8 +138,6 @@ class ProblemState:
         """The vhost and name of each queue whose long tasks or steps make progress."""
         self.background: dict[int, Problem] = {}
         """The problems that take too long to find during a request, by the uid of their queue."""
-        self.expiring_runs: dict[tuple[str, str], set[str]] = {}
-        """The failed runs that will soon be deleted, by vhost and wake-up queue."""
         self.free_disk: deque[tuple[float, int]] = deque()
         """Recent pairs of trio's time and the free bytes."""
         self.counted_until: dict[int, int] = {}

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib import import_module
 from types import ModuleType
 from typing import Any, Final
 
+from leveret.node.operations.operation import NodeOperation
+from leveret.node.operations.table import OperationTable
+
+from .context import NodeContext
 from .operation import Operation
 
 
@@ -33,8 +37,19 @@ def operations_in(package: str) -> dict[str, Operation[..., Any]]:
     return {one.name: one for module, one in found if one.function.__module__ == module.__name__}
 
 
-OPERATIONS: Final = {
-    **operations_in("leveret.management.operations"),
-    **operations_in("leveret.management.task_services"),
+OPERATIONS: Final = operations_in("leveret.management.operations")
+"""The operations of `management` that every node offers, by name."""
+JOB_OPERATIONS: Final = {
+    one.name: one
+    for package in ("leveret.node.operations", "leveret.jobs")
+    for _, one in find_instances(NodeOperation, package)
 }
-"""The operations that every node offers, by name."""
+"""The requests between nodes that the layers below `management` define."""
+
+
+def register_operations(
+    table: OperationTable, context: NodeContext, operations: Iterable[NodeOperation[Any, ..., Any]]
+) -> None:
+    """Add operations to a node's operation table."""
+    for one in operations:
+        one.register(table, context)

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from leveret.actors import paced
-
-from .errors import OperationError
+from leveret.node.operations.errors import OperationError
 
 if TYPE_CHECKING:
     from leveret.catalog.model import CatalogModel

@@ -15,13 +15,7 @@ from leveret.management.operations.access_rules import (
     MANAGEMENT,
     VHOST_OVERVIEW_ACCESS,
 )
-from leveret.management.operations.catalog_access import (
-    ChangeOutcome,
-    change_catalog,
-    read_catalog_requiring,
-)
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.rows import Rows
@@ -32,6 +26,12 @@ from leveret.node.definitions.limits import (
     limits_of_vhost,
     to_catalog_limit,
 )
+from leveret.node.operations.catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog_requiring,
+)
+from leveret.node.operations.errors import OperationError
 
 SUBJECT: Final = "Virtual hosts and limits"
 

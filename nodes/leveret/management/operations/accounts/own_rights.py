@@ -5,16 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from leveret.broker.access import AccessRight
-from leveret.management.operations.access_rules import (
-    MANAGEMENT,
-    VHOST_CONTENTS_ACCESS,
-    may_revoke,
-    may_use,
-    may_use_queue,
-)
+from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.management.operations.table import current_principal
+from leveret.node.operations.permissions import may_revoke, may_use, may_use_queue
+from leveret.node.operations.table import current_principal
 
 _RIGHTS: Final[tuple[AccessRight, ...]] = ("configure", "write", "read")
 _NO_NAME_PATTERNS: Final = frozenset({"", "^$"})

@@ -11,12 +11,6 @@ from msgspec.structs import asdict
 from leveret.catalog.commands import ClearTopicPermission, SetTopicPermission
 from leveret.catalog.model import TopicPermission
 from leveret.management.operations.access_rules import ADMINISTRATOR
-from leveret.management.operations.catalog_access import (
-    ChangeOutcome,
-    change_catalog,
-    read_catalog_requiring,
-    upsert_outcome,
-)
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall, not_found
 from leveret.management.operations.operation import (
@@ -26,6 +20,12 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.rows import Rows, find_row
+from leveret.node.operations.catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog_requiring,
+    upsert_outcome,
+)
 
 from .users import check_permission_patterns, describe_users
 

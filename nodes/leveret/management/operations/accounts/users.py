@@ -16,16 +16,7 @@ from leveret.broker.access import AccessError, LoginRefused, validate_permission
 from leveret.catalog.commands import ClearPermission, DeleteUser, PutUser, SetPermission
 from leveret.catalog.model import PasswordHash, Permission, User
 from leveret.management.operations.access_rules import ADMINISTRATOR, Tag
-from leveret.management.operations.catalog_access import (
-    ChangeOutcome,
-    change_catalog,
-    read_catalog,
-    read_catalog_requiring,
-    upsert_outcome,
-    user_not_found,
-)
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, ignore_not_found
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -35,9 +26,18 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.rows import JsonObject, Rows, find_row
-from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.node.definitions.export import export_users, user_json
 from leveret.node.definitions.schema import ImportContext, UserDefinition
+from leveret.node.operations.catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog,
+    read_catalog_requiring,
+    upsert_outcome,
+    user_not_found,
+)
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, current_principal
 
 SUBJECT: Final = "Users and permissions"
 SALT_BYTES: Final = 16

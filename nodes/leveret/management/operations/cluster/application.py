@@ -13,8 +13,8 @@ from typing import Literal
 import msgspec
 
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.table import NoArguments, OperationTable
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import NoArguments, OperationTable
 
 
 class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,9 +11,9 @@ from xxhash import xxh3_64_intdigest
 
 from leveret.consensus.messages import FetchEntries, FetchSnapshot, to_wire
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import GroupDigest, NodeDigests
+from leveret.node.operations.errors import OperationError
 
 from .lookup import find_group
 

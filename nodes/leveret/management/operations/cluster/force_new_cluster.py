@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import ForceNewClusterResult
 from leveret.node.members.force_new_cluster import request_force_new_cluster
+from leveret.node.operations.errors import OperationError
 
 from .lookup import find_group
 

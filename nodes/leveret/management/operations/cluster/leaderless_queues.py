@@ -11,10 +11,10 @@ from leveret.broker.arguments import decode_arguments
 from leveret.broker.patterns import Pattern
 from leveret.management.operations.access_rules import MANAGEMENT, has_tag
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
-from leveret.management.operations.table import SUPERUSER, current_principal
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, current_principal
 
 from .node import CHECK_PASSED, CHECKS_ENDPOINT, failed_check_reply
 from .status import collect_statuses, merge_group_statuses

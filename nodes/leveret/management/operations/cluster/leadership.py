@@ -15,10 +15,7 @@ import trio
 from leveret.catalog.commands import PausePlacement
 from leveret.consensus.config import LEADERSHIP_TRANSFER_LAG_MAX
 from leveret.management.operations.access_rules import ADMINISTRATOR
-from leveret.management.operations.catalog_access import change_catalog
-from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, not_found
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import operation
@@ -29,6 +26,9 @@ from leveret.management.operations.replies import (
     ReplicaMove,
     TransferResult,
 )
+from leveret.node.operations.catalog_access import change_catalog
+from leveret.node.operations.cluster_rpc import ClusterRpc
+from leveret.node.operations.errors import OperationError
 from leveret.node.plurals import Count
 from leveret.transport import NodeId
 

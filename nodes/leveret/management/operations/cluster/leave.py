@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import LeavingNode
+from leveret.node.operations.errors import OperationError
 
 from .membership import cluster_remove, demote_node
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from math import ceil
 from typing import TYPE_CHECKING
 
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.number_validation import is_whole_number
+from leveret.node.operations.errors import OperationError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

@@ -18,10 +18,7 @@ import trio
 from leveret.catalog.commands import RemoveNode
 from leveret.catalog.model import Node
 from leveret.management.operations.access_rules import ADMINISTRATOR
-from leveret.management.operations.catalog_access import change_catalog
-from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import (
     ClusterToken,
@@ -30,6 +27,9 @@ from leveret.management.operations.replies import (
     LeavingNode,
     RemovedNode,
 )
+from leveret.node.operations.catalog_access import change_catalog
+from leveret.node.operations.cluster_rpc import ClusterRpc
+from leveret.node.operations.errors import OperationError
 from leveret.transport import Address, NodeId
 from leveret.transport.listener import is_loopback
 

@@ -18,17 +18,17 @@ from leveret.broker.announcements.audit import log as audit_log
 from leveret.catalog.placement import failure_domains
 from leveret.consensus import GroupStatus
 from leveret.management.operations.access_rules import MANAGEMENT, MONITORING, has_tag
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, HttpReply, bad_request
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import LocalGroupStatus, MemberLag, NodePhase, NodeStatus
 from leveret.management.operations.rows import JsonObject
 from leveret.management.operations.sampling.depths import led_totals, local_depths
-from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.node.configuration.units import WATERMARK
+from leveret.node.operations.catalog_access import ChangeOutcome
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, current_principal
 from leveret.node.recent_log import RECORDS_MAX, LogEvent, recent_events
 from leveret.node.version import version
 from leveret.transport import NodeId

@@ -12,10 +12,10 @@ import trio
 
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import encode_removal
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
 from leveret.node.repair.losses import Losses, find_lost_messages
 
 SUBJECT: Final = "Nodes and cluster"

@@ -10,9 +10,7 @@ import trio
 from leveret.broker.global_parameters import is_format_held
 from leveret.catalog.model import Node, NodeVersion
 from leveret.management.operations.access_rules import MANAGEMENT
-from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import (
     ClusterStatus,
@@ -22,6 +20,8 @@ from leveret.management.operations.replies import (
     NodeInfo,
     NodeStatus,
 )
+from leveret.node.operations.cluster_rpc import ClusterRpc
+from leveret.node.operations.errors import OperationError
 from leveret.transport import NodeId
 
 from .node import brief_status

@@ -13,13 +13,7 @@ import msgspec
 
 from leveret.broker.global_parameters import storage_vhost
 from leveret.management.operations.access_rules import ADMINISTRATOR
-from leveret.management.operations.catalog_access import (
-    change_catalog_batch,
-    read_catalog,
-    vhost_not_found,
-)
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import (
     JSON_VALUES_MAX,
     ApiCall,
@@ -38,6 +32,12 @@ from leveret.node.definitions.schema import (
     ImportContext,
     truncate_list,
 )
+from leveret.node.operations.catalog_access import (
+    change_catalog_batch,
+    read_catalog,
+    vhost_not_found,
+)
+from leveret.node.operations.errors import OperationError
 from leveret.node.version import version
 
 from .virtual_hosts import grant_creator_permissions

@@ -24,13 +24,13 @@ from leveret.management.operations.access_rules import (
     POLICYMAKER,
     check_tag,
 )
-from leveret.management.operations.catalog_access import ChangeOutcome, change_catalog, read_catalog
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.operation import operation
-from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.node.definitions.policies import ENDED_SESSION
+from leveret.node.operations.catalog_access import ChangeOutcome, change_catalog, read_catalog
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, current_principal
 
 SUBJECT: Final = "Nodes and cluster"
 

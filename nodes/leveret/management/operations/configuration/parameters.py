@@ -8,14 +8,14 @@ import msgspec
 
 from leveret.links import LINK_COMPONENTS, SHOVEL
 from leveret.management.operations.access_rules import VhostAccess, has_tag
-from leveret.management.operations.catalog_access import ChangeOutcome, read_catalog_requiring
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.forwarding.links import clear_link_parameter, set_link_parameter
 from leveret.management.operations.forwarding.processors import clear_processor, set_processor
 from leveret.management.operations.http_call import ApiCall, bad_request, not_found
 from leveret.management.operations.operation import VhostFilter, operation
 from leveret.management.operations.rows import JsonObject, Rows, find_row
-from leveret.management.operations.table import SUPERUSER, current_principal
+from leveret.node.operations.catalog_access import ChangeOutcome, read_catalog_requiring
+from leveret.node.operations.table import SUPERUSER, current_principal
 from leveret.processors import PARAMETER_COMPONENT as PROCESSOR
 
 SUBJECT: Final = "Policies and processors"

@@ -21,13 +21,7 @@ from leveret.broker.policies.validation import (
 from leveret.catalog.commands import ClearPolicy, SetPolicy, newest_variant, stored_policy
 from leveret.catalog.model import ApplyTo, CatalogModel, Exchange, Policy, Queue
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS, PolicyAccess
-from leveret.management.operations.catalog_access import (
-    ChangeOutcome,
-    change_catalog,
-    read_catalog_requiring,
-)
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import (
     JsonObjectText,
     Option,
@@ -37,7 +31,13 @@ from leveret.management.operations.operation import (
 )
 from leveret.management.operations.problems.policies import problems_by_policy
 from leveret.management.operations.rows import map_cooperatively
-from leveret.management.operations.table import SUPERUSER, current_principal
+from leveret.node.operations.catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog_requiring,
+)
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, current_principal
 
 SUBJECT: Final = "Policies and processors"
 SLOW_MATCHES_MAX: Final = 100

@@ -12,20 +12,20 @@ from leveret.broker.settings.table import QUEUE_TYPES
 from leveret.catalog.commands import AddVirtualHost, DeleteVirtualHost, UpdateVirtualHost
 from leveret.management.operations.access_rules import ADMINISTRATOR, VhostAccess
 from leveret.management.operations.accounts.users import set_permissions
-from leveret.management.operations.catalog_access import (
-    ChangeOutcome,
-    change_catalog,
-    read_catalog,
-    vhost_not_found,
-)
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import Option, VhostArgument, operation
 from leveret.management.operations.queues.balance import vhost_balance
 from leveret.management.operations.queues.listing import VirtualHostCounts, count_messages
 from leveret.management.operations.rows import JsonObject, Rows, find_row
 from leveret.node.definitions.schema import parse_tags
+from leveret.node.operations.catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog,
+    vhost_not_found,
+)
+from leveret.node.operations.errors import OperationError
 
 from .global_parameters import move_global_parameters
 

@@ -13,9 +13,9 @@ from operator import attrgetter, methodcaller
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from leveret.management.operations.access_rules import MONITORING
-from leveret.management.operations.cluster_wide import call_all_nodes
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
 from leveret.transport import NodeId
 
 if TYPE_CHECKING:

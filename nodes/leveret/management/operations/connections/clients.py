@@ -30,10 +30,7 @@ from leveret.management.operations.access_rules import (
     has_tag,
     is_own_name,
 )
-from leveret.management.operations.catalog_access import vhost_not_found
 from leveret.management.operations.cluster.lookup import find_member
-from leveret.management.operations.cluster_wide import call_all_nodes
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, HttpError, ignore_not_found, not_found
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import (
@@ -45,6 +42,9 @@ from leveret.management.operations.operation import (
 from leveret.management.operations.replies import ClusterListing, Rates, Totals
 from leveret.management.operations.rows import JsonObject, Rows, map_cooperatively, pick_fields
 from leveret.management.operations.stats import MESSAGE_STATS, stats_json
+from leveret.node.operations.catalog_access import vhost_not_found
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
 from leveret.node.plurals import Count, agree
 from leveret.transport import NodeId
 

@@ -6,10 +6,10 @@ from typing import Annotated, Final
 
 from leveret.broker.holds import HOLD_PREFIX, release_command
 from leveret.management.operations.access_rules import ADMINISTRATOR
-from leveret.management.operations.catalog_access import change_catalog, read_catalog_requiring
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, Option, operation
+from leveret.node.operations.catalog_access import change_catalog, read_catalog_requiring
+from leveret.node.operations.errors import OperationError
 
 SUBJECT: Final = "Definitions and back-ups"
 

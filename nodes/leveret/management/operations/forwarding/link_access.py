@@ -17,8 +17,8 @@ from leveret.broker.channels.operations.names import strip_newlines
 from leveret.links import SHOVEL
 from leveret.management.operations.access_rules import VhostAccess, has_tag, is_own_name
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.table import SUPERUSER, Principal
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, Principal
 
 _EVERYTHING: Final = frozenset({".*", "^.*", "^.*$", ".+"})
 

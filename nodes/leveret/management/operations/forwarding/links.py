@@ -18,14 +18,7 @@ from leveret.catalog.commands import ClearParameter
 from leveret.links import LINK_COMPONENTS, SHOVEL, SHOVEL_PROGRESS
 from leveret.links.status import LinkStatus
 from leveret.management.operations.access_rules import VhostAccess, check_tag
-from leveret.management.operations.catalog_access import (
-    ChangeOutcome,
-    change_catalog,
-    read_catalog_requiring,
-)
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -36,8 +29,15 @@ from leveret.management.operations.operation import (
 )
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import JsonObject, Rows
-from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.node.definitions.policies import make_link_command
+from leveret.node.operations.catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog_requiring,
+)
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, current_principal
 
 from .holds import release_hold
 from .link_access import LinkStatusAccess, check_link

@@ -8,10 +8,10 @@ from leveret.broker.global_parameters import storage_vhost
 from leveret.catalog.commands import SetParameter
 from leveret.links import MOVE_PLAN
 from leveret.management.operations.access_rules import ADMINISTRATOR
-from leveret.management.operations.catalog_access import change_catalog_batch, read_catalog
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
+from leveret.node.operations.catalog_access import change_catalog_batch, read_catalog
+from leveret.node.operations.errors import OperationError
 
 Parts = dict[str, dict[str, str]]
 """The parts of the plan, by name. Each is one parameter."""

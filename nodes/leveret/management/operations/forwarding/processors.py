@@ -13,14 +13,7 @@ from leveret.broker.holds import HOLD_REASON, is_held
 from leveret.catalog.commands import ClearParameter
 from leveret.catalog.model import CatalogModel, Parameter
 from leveret.management.operations.access_rules import VhostAccess
-from leveret.management.operations.catalog_access import (
-    ChangeOutcome,
-    change_catalog,
-    read_catalog_requiring,
-)
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import (
     CommandTarget,
     VhostArgument,
@@ -28,8 +21,15 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.replies import ClusterListing
-from leveret.management.operations.table import current_principal
 from leveret.node.definitions.policies import make_processor_command
+from leveret.node.operations.catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog_requiring,
+)
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import current_principal
 from leveret.processors import PARAMETER_COMPONENT
 
 from .holds import release_hold

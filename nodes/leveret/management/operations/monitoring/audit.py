@@ -17,15 +17,15 @@ from leveret.broker.announcements.audit import AuditEntry, Origin, Section, sect
 from leveret.broker.queues.messages import GetCounts
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import ADMINISTRATOR
-from leveret.management.operations.catalog_access import read_catalog
 from leveret.management.operations.connections.clients import name_connection
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, Option, operation
-from leveret.management.operations.queues.leaders import ask_queue_actor
 from leveret.management.operations.queues.listing import count_messages
 from leveret.management.operations.rows import format_utc_time
-from leveret.management.operations.table import current_origin
+from leveret.node.operations.catalog_access import read_catalog
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import ask_queue_actor
+from leveret.node.operations.table import current_origin
 
 SUBJECT: Final = "Nodes and cluster"
 NAMED_DEFINITIONS_MAX: Final = 30

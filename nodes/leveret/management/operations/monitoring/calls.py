@@ -10,23 +10,19 @@ import msgspec
 
 from leveret.amqp.delivery import Record
 from leveret.broker.stream_keys import DELETE_HEADER, KEY_ARGUMENT, KEY_BYTES_MAX
-from leveret.management.operations.access_rules import (
-    VHOST_CONTENTS_ACCESS,
-    may_revoke,
-    may_use,
-    may_use_queue,
-)
-from leveret.management.operations.bulk import Cursor
-from leveret.management.operations.call_places import CallMessage, current_state, find_messages
-from leveret.management.operations.call_records import find_result_reader, summarize_record
-from leveret.management.operations.catalog_access import read_catalog_requiring
+from leveret.jobs.calls.batches import Cursor
+from leveret.jobs.calls.places import CallMessage, current_state, find_messages
+from leveret.jobs.calls.records import find_result_reader, summarize_record
+from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.direct_channel import direct_channel
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
 from leveret.management.operations.rows import JsonObject
-from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.management.operations.task_reports import decode_task, headers_of, task_json
+from leveret.node.operations.catalog_access import read_catalog_requiring
+from leveret.node.operations.direct_channel import direct_channel
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.permissions import may_revoke, may_use, may_use_queue
+from leveret.node.operations.table import SUPERUSER, current_principal
 from leveret.task_protocol import states
 from leveret.task_protocol.entries import AUTHOR_HEADER
 from leveret.task_protocol.events import Task

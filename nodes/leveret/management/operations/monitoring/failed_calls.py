@@ -8,59 +8,50 @@ from typing import Annotated, Any, Final, Literal
 
 import click
 import msgspec
-import trio
 
 from leveret.actors import paced
-from leveret.broker.queues.actions.search import SearchStep
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Queue
-from leveret.management.operations.access_rules import (
-    QueueAccess,
-    VhostAccess,
-    may_revoke,
-    may_use_queue,
+from leveret.jobs.calls.failed_calls import (
+    FailureBatch,
+    remove_local_failures,
+    select_local_failures,
 )
+from leveret.jobs.calls.failure_records import (
+    FailedCall,
+    FailureFilter,
+)
+from leveret.management.operations.access_rules import QueueAccess, VhostAccess
 from leveret.management.operations.bulk import (
-    BATCH_TIME_LIMIT_S,
     BULK_OPTIONS,
     BatchLimit,
-    BatchResult,
-    Cursor,
     batch_request,
     confirm_and_apply,
     repeat_through_failover,
 )
-from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.labels import LABEL_OPTION, WrittenLabels, read_labels
 from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
-from leveret.management.operations.problems.failure_records import (
-    FailedCall,
-    FailureFilter,
-    FailureGroup,
-    FailureMatcher,
-)
-from leveret.management.operations.queues.actions import discard_local_messages, move_local_messages
-from leveret.management.operations.queues.leaders import (
+from leveret.management.operations.rows import format_utc_time
+from leveret.management.operations.tracing.search import CRITERION_LENGTH_MAX
+from leveret.node.configuration.units import SECONDS
+from leveret.node.operations.catalog_access import read_catalog_requiring
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import (
     LeaderTooOld,
     call_queue_leader,
     find_queue,
-    run_as_leader,
 )
-from leveret.management.operations.rows import format_utc_time
-from leveret.management.operations.table import Principal
-from leveret.management.operations.tracing.search import CRITERION_LENGTH_MAX
-from leveret.node.configuration.units import SECONDS
+from leveret.node.operations.permissions import may_revoke, may_use_queue
+from leveret.node.operations.table import Principal
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX, failed_queue_name
-from leveret.task_protocol.labels import Labels, format_labels
+from leveret.task_protocol.labels import format_labels
 
 SUBJECT: Final = "Failed tasks"
 ENDPOINT: Final = "/api/failed-calls/{vhost}/{queue}"
 DETAILS_MAX: Final = 100
-GROUPS_PER_BATCH_MAX: Final = 200
 _QUEUE_OPTION: Final = click.Option(["--queue"], metavar="QUEUE", help="Only calls of this queue.")
 
 
@@ -70,13 +61,6 @@ class FailedQueue(msgspec.Struct, frozen=True):
     vhost: str
     queue: str
     may_rerun: bool = True
-
-
-class FailureBatch(BatchResult, kw_only=True):
-    """One batch of failed calls. Only a count has `groups` and `calls`."""
-
-    groups: list[FailureGroup] = msgspec.field(default_factory=list)
-    calls: list[FailedCall] = msgspec.field(default_factory=list)
 
 
 class _FailedCallAccess(QueueAccess):
@@ -214,90 +198,6 @@ failed_calls.variant(
     http=f"POST {ENDPOINT}/discard",
     action="discard",
 )
-
-
-@operation(name="node select_failures")
-async def select_local_failures(
-    context: NodeContext,
-    uid: int,
-    queue: str,
-    wanted: FailureFilter,
-    cursor: str,
-    details: int = 0,
-    limit: int = 0,
-    *,
-    reason: str = "",
-    call_id: str = "",
-    offset: int = 0,
-    labels: Labels | None = None,
-) -> tuple[FailureBatch, list[int]]:
-    """Group the next failed calls or, with a `limit`, return their sequence numbers."""
-    after, until, now_ms = Cursor.parse(cursor) if cursor else (0, None, context.services.now_ms())
-    matcher = FailureMatcher(
-        queue, wanted, now_ms, range(offset, offset + details), reason, call_id, labels or {}
-    )
-    sequences: list[int] = []
-    deadline_s = trio.current_time() + BATCH_TIME_LIMIT_S
-    while True:
-        search = SearchStep(
-            matcher, after=after, until=until, count=0, body_bytes=0, is_replicated=True
-        )
-        step = await run_as_leader(context, uid, search)
-        after = step.last
-        until = step.until
-        sequences += step.sequences
-        if 0 < limit <= len(sequences):
-            del sequences[limit:]
-            after = sequences[-1]
-            break
-        is_large = len(matcher.groups) >= GROUPS_PER_BATCH_MAX
-        if after >= until or is_large or trio.current_time() >= deadline_s:
-            break
-        await trio.lowlevel.checkpoint()
-    batch = FailureBatch(matched=len(sequences))
-    Cursor(after, until, now_ms).describe(batch, after, by_labels=bool(labels))
-    if limit:
-        return batch, sequences
-    batch.groups = list(matcher.groups.values())
-    batch.calls = matcher.calls
-    return batch, []
-
-
-@operation(name="node remove_failures")
-async def remove_local_failures(
-    context: NodeContext,
-    uid: int,
-    sequences: list[int],
-    destination: int | None,
-    *,
-    deletes_records: bool = False,
-) -> int:
-    """Move or delete those of these calls that are still kept, and return their number."""
-    queue = context.catalog.model.queue_by_uid(uid)
-    total = 0
-    while sequences:
-        if destination is None:
-            deletion = await discard_local_messages(context, uid, sequences)
-            if queue is not None and deletes_records:
-                await context.delete_records(queue, deletion.calls)
-            count = deletion.messages
-        else:
-            moved = await move_local_messages(
-                context, uid, destination, len(sequences), sequences=sequences
-            )
-            if moved.end == "full":
-                raise OperationError("refused", "the queue is full")
-            count = moved.messages
-        total += count
-        state = context.services.queue_state(uid)
-        sequences = [] if state is None else list(filter(state.is_live, sequences))
-        if sequences and not count:
-            raise OperationError(
-                "unavailable",
-                "a consumer or another operator holds some of the failed calls",
-                remedy="try again when they are done",
-            )
-    return total
 
 
 def _select(target: CommandTarget, vhost: str, queue: str | None, **filters: object) -> Selection:

@@ -10,15 +10,16 @@ import trio
 
 from leveret.actors import paced
 from leveret.broker.outside_users import settle
-from leveret.management.operations.access_rules import VhostAccess, may_use_queue
-from leveret.management.operations.catalog_access import read_catalog
+from leveret.management.operations.access_rules import VhostAccess
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
-from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.management.operations.tracing.stored import find_runs
 from leveret.management.operations.tracing.timeline import id_variants
 from leveret.management.operations.workflows.runs import shown_run_state
+from leveret.node.operations.catalog_access import read_catalog
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.permissions import may_use_queue
+from leveret.node.operations.table import SUPERUSER, current_principal
 from leveret.task_protocol.histories.names import split_history_queue_name
 
 from .calls import read_call

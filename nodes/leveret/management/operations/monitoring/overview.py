@@ -29,10 +29,8 @@ from leveret.management.operations.cluster.outages import (
     voters_by_reach,
     voters_by_status,
 )
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.connections.clients import index_clients
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, not_found
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.listing import MEMORY_PER_QUEUE_BYTES, list_queues
@@ -54,7 +52,9 @@ from leveret.management.operations.stats import (
     add_samples,
     stats_json,
 )
-from leveret.management.operations.table import OperationTable, Principal
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import OperationTable, Principal
 from leveret.transport import NodeId
 
 RPC_TIMEOUT_S: Final = 1.5

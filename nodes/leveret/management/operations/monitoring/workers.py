@@ -11,14 +11,14 @@ from leveret.broker.access import ResourceRefused
 from leveret.broker.clients.worker_roster import WorkerInfo
 from leveret.broker.outside_users import settle
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
-from leveret.management.operations.catalog_access import vhost_not_found
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import format_utc_time
-from leveret.management.operations.table import SUPERUSER, current_principal
+from leveret.node.operations.catalog_access import vhost_not_found
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, current_principal
 from leveret.task_protocol.events import EXCHANGE
 
 SUBJECT: Final = "Queues, exchanges and clients"

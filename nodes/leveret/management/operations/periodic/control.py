@@ -11,22 +11,19 @@ import trio
 from leveret.amqp import Properties
 from leveret.broker.queues.messages import GetCounts
 from leveret.catalog.model import Queue
-from leveret.management.operations.access_rules import (
-    VHOST_CONTENTS_ACCESS,
-    may_use,
-    may_use_queue,
-)
+from leveret.jobs.publishing import publish_messages
+from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import Option, VhostArgument, operation
-from leveret.management.operations.queues.leaders import ask_queue_actor, call_queue_leader
 from leveret.management.operations.queues.schedules import (
     EntryState,
     StoredEntry,
     read_local_answers,
 )
-from leveret.management.operations.table import current_origin
-from leveret.management.operations.workflows.publishing import publish_messages
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import ask_queue_actor, call_queue_leader
+from leveret.node.operations.permissions import may_use, may_use_queue
+from leveret.node.operations.table import current_origin
 from leveret.task_protocol.names import BEAT_QUEUE_PREFIX
 from leveret.task_protocol.periodic import NEVER_DUE, Command, RunAnswer
 

@@ -15,22 +15,15 @@ from leveret.amqp.errors import AmqpError
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.model import Queue
 from leveret.extensions.run_states import GetRunState
-from leveret.management.operations.access_rules import (
-    VHOST_CONTENTS_ACCESS,
-    ReadableQueueAccess,
-    may_use_queue,
-)
-from leveret.management.operations.call_places import current_state, find_messages
-from leveret.management.operations.catalog_access import read_catalog_requiring
+from leveret.jobs.calls.places import current_state, find_messages
+from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS, ReadableQueueAccess
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import (
     CommandTarget,
     Option,
     VhostArgument,
     operation,
 )
-from leveret.management.operations.queues.leaders import call_queue_leader
 from leveret.management.operations.queues.schedules import (
     EntryState,
     StoredEntry,
@@ -39,6 +32,10 @@ from leveret.management.operations.queues.schedules import (
 )
 from leveret.management.operations.rows import format_utc_time
 from leveret.management.operations.tracing.timeline import read_stored_results
+from leveret.node.operations.catalog_access import read_catalog_requiring
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import call_queue_leader
+from leveret.node.operations.permissions import may_use_queue
 from leveret.task_protocol import states
 from leveret.task_protocol.histories.names import history_queue_name
 from leveret.task_protocol.names import SCHEDULE_QUEUE_PREFIX

@@ -11,12 +11,12 @@ import trio
 
 from leveret.actors import paced
 from leveret.management.operations.access_rules import AccessRule, has_tag
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import CommandTarget, operation
 from leveret.management.operations.problem_state import Problem
 from leveret.management.operations.rows import format_utc_time
-from leveret.management.operations.table import Principal
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.table import Principal
 
 from .drops import drop_problems
 from .levels import rank_and_group

@@ -10,14 +10,13 @@ from typing import Final, NamedTuple
 
 from leveret.actors import paced
 from leveret.catalog.model import Queue
-from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.jobs.calls.step_tasks import RPC_TIMEOUT_S, missing_tasks, running_groups
+from leveret.jobs.index.task_index import ANY_GROUP
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.problem_state import Problem
-from leveret.management.operations.task_index import ANY_GROUP
-from leveret.management.operations.workflows.step_tasks import RPC_TIMEOUT_S, missing_tasks
+from leveret.node.operations.cluster_wide import call_all_nodes
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
-from leveret.task_protocol.work_reports import RUNNING_GROUP
 
 DROP_MARGIN_MS: Final = 60_000
 """How long a chord may have existed before a search first saw it."""
@@ -58,7 +57,7 @@ class LostTaskFinder:
         waits = await self._suspects(await self._lasting_queues(now_ms))
         ids = [wait.id for wait in waits]
         missing = await missing_tasks(context, [*ids, ANY_GROUP]) if ids else set()
-        missing -= {one.id for _, one in context.problems.reports if one.kind == RUNNING_GROUP}
+        missing -= await running_groups(context)
         self._missing_since_ms = {
             wait: self._missing_since_ms.get(wait, now_ms)
             async for wait in paced(waits)

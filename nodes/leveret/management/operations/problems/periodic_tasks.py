@@ -8,9 +8,9 @@ from leveret.amqp.delivery import Record
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.problem_state import Problem, UnsentEntries
 from leveret.management.operations.queues.schedules import scan, status_in
+from leveret.node.operations.errors import OperationError
 from leveret.task_protocol.names import SCHEDULE_QUEUE_PREFIX
 from leveret.task_protocol.periodic import PeriodicStatus
 

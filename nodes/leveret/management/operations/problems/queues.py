@@ -13,6 +13,7 @@ from leveret.broker.queues.replicated.balance import Balance
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Queue
+from leveret.jobs.calls.failure_records import header_text
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import OldestMessage, Problem
 from leveret.management.operations.queues.contents import (
@@ -27,7 +28,6 @@ from leveret.task_protocol.histories.names import QUEUE_PREFIX
 from leveret.task_protocol.names import SCHEDULER_PREFIXES
 
 from .drops import note_queue_drops
-from .failure_records import header_text
 from .periodic_tasks import unsent_entry_problems
 from .readers import reader_problems
 from .stalls import (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from leveret.actors import paced
+from leveret.jobs.workflows.listed_state import listed_run_state
 from leveret.links import LINK_COMPONENTS
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.forwarding.links import link_info, list_local_links
@@ -13,7 +14,7 @@ from leveret.management.operations.forwarding.processors import (
     processor_info,
 )
 from leveret.management.operations.problem_state import Problem
-from leveret.management.operations.workflows.runs import listed_run_state, run_counts_by_state
+from leveret.management.operations.workflows.runs import run_counts_by_state
 from leveret.processors import PARAMETER_COMPONENT
 from leveret.task_protocol.histories import names, run_states
 
@@ -79,6 +80,6 @@ def run_problems(context: NodeContext, vhost: str) -> Iterator[Problem]:
 
 def _has_expiring_runs(context: NodeContext, vhost: str, workflow: str) -> bool:
     model = context.catalog.model
-    queues = context.problems.expiring_runs.get((vhost, names.wakeup_queue_name(workflow)), ())
+    queues = context.expiring_runs.get((vhost, names.wakeup_queue_name(workflow)), ())
     runs = filter(None, (model.queue(vhost, name) for name in queues))
     return any(listed_run_state(model, run) == run_states.FAILURE for run in runs)

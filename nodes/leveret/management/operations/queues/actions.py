@@ -4,44 +4,43 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Final, Literal
+from typing import Final
 
 import click
 import msgspec
 import trio
 
-from leveret.broker.queue_traits import is_built_in, traits_of
+from leveret.broker.queue_traits import is_built_in
 from leveret.broker.queues.actions.move import (
     MOVE_MESSAGES_MAX,
-    DestinationGone,
     FindDeadLetterSources,
-    MoveInterrupted,
-    MoveMessages,
-    MoveSelection,
 )
 from leveret.broker.queues.actions.operator_actions import (
     CANCEL_MESSAGES_MAX,
     CancelDelayed,
-    DiscardMessages,
-    LeaderBusy,
     SetPaused,
 )
 from leveret.broker.queues.actions.peek import ListDelayed
-from leveret.broker.queues.actions.selection import SequenceSet
 from leveret.catalog.model import Queue
+from leveret.jobs.calls.removal import (
+    Deletion,
+    MoveResult,
+    delete_chosen,
+    discard_local_messages,
+    move_local_messages,
+)
+from leveret.jobs.index.call_index import DeletedCall
 from leveret.management.operations.access_rules import QueueAccess, check_tag
-from leveret.management.operations.call_index import DeletedCall
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.number_validation import check_bounds, is_whole_number
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
-from leveret.management.operations.table import current_principal
 from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import call_queue_leader, find_queue, run_as_leader
+from leveret.node.operations.table import current_principal
 from leveret.node.plurals import Count, were
 
-from .deleted_calls import read_calls
-from .leaders import call_queue_leader, find_queue, run_as_leader
 from .listing import confirm_if_system_queue, list_queues
 
 SUBJECT: Final = "Messages"
@@ -76,19 +75,6 @@ class DeadLetterOrigins(msgspec.Struct, frozen=True, kw_only=True):
     last: int | None
     sequences: dict[str, list[int]] = {}
     queue_id: int = 0
-
-
-class MoveResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The number of moved messages, and why the move ended.
-
-    "done": the requested number was moved.
-    "empty": no more messages were ready.
-    "full": the destination refused further messages.
-    "more": the time limit was reached.
-    """
-
-    messages: int
-    end: Literal["done", "empty", "full", "more"]
 
 
 def _pause_success_message(state: str, result: PauseResult, arguments: Mapping[str, object]) -> str:
@@ -220,41 +206,22 @@ def _cancel_delayed_command(
     )
 
 
-class Deletion(msgspec.Struct, frozen=True):
-    """The result of a deletion by a queue's leader."""
-
-    messages: int
-    calls: list[DeletedCall] = []
-
-
 @operation(name="node cancel_delayed")
 async def cancel_local_delayed(context: NodeContext, uid: int, sequence: int | None) -> Deletion:
     """Delete delayed messages of a queue that this node leads."""
     if sequence is not None:
-        return await _delete(context, uid, [sequence], CancelDelayed(sequence))
+        return await delete_chosen(context, uid, [sequence], CancelDelayed(sequence))
     count = 0
     calls: list[DeletedCall] = []
     # Some messages may fall due while their headers are read. Others then take their places.
     while wanted := CANCEL_MESSAGES_MAX - count:
         listed = await run_as_leader(context, uid, ListDelayed(wanted))
-        done = await _delete(context, uid, listed, CancelDelayed(None, among=set(listed)))
+        done = await delete_chosen(context, uid, listed, CancelDelayed(None, among=set(listed)))
         count += done.messages
         calls += done.calls
         if len(listed) < wanted:
             break
     return Deletion(count, calls)
-
-
-async def _delete(
-    context: NodeContext, uid: int, sequences: list[int], action: CancelDelayed | DiscardMessages
-) -> Deletion:
-    calls = await read_calls(context, uid, sequences)
-    try:
-        count = await run_as_leader(context, uid, action)
-    except LeaderBusy:
-        raise queue_busy_error() from None
-    deleted = [calls[sequence] for sequence in action.chosen if sequence in calls]
-    return Deletion(count, deleted)
 
 
 @operation(access=QueueAccess(queue="read"), http="POST /api/queues/{vhost}/{queue}/discard")
@@ -268,12 +235,6 @@ async def discard_messages(
     await context.end_deleted_calls(found, done.calls)
     await context.delete_records(found, done.calls)
     return DeletedCount(messages=done.messages)
-
-
-@operation(name="node discard_messages")
-async def discard_local_messages(context: NodeContext, uid: int, sequences: list[int]) -> Deletion:
-    """Delete messages of a queue that this node leads."""
-    return await _delete(context, uid, sequences, DiscardMessages(sequences))
 
 
 def check_may_move(source: Queue, target: Queue) -> None:
@@ -460,50 +421,3 @@ def _count_ready(target: CommandTarget, vhost: str, queue: str) -> int | None:
     except click.ClickException:
         return None  # The move itself reports the problem.
     return rows[0].messages_ready if rows else None
-
-
-@operation(name="node move_messages")
-async def move_local_messages(
-    context: NodeContext,
-    uid: int,
-    destination: int,
-    count: int,
-    origin: str | None = None,
-    after: int = 0,
-    sequences: list[int] | None = None,
-    bounds: list[int] | None = None,
-) -> MoveResult:
-    """Move messages of a queue that this node leads."""
-    # A move within one log sends no batch that the target could refuse.
-    target = context.catalog.model.queue_by_uid(destination)
-    if target is not None and destination != uid and is_built_in(target):
-        raise OperationError("refused", traits_of(target).describe_refusal(target))
-    try:
-        among = None if bounds is None else SequenceSet(bounds)
-        choice = MoveSelection(sequences, origin, after, among=among)
-        action = MoveMessages(destination, count, choice, random_bytes=context.random_bytes)
-        moved = await run_as_leader(context, uid, action)
-    except LeaderBusy:
-        raise queue_busy_error() from None
-    except DestinationGone:
-        raise OperationError("not_found", "the destination queue was deleted") from None
-    except MoveInterrupted:
-        raise OperationError(
-            "unavailable",
-            "the queue's leader changed while the messages were being moved. The number of moved "
-            f"messages is unknown, but it is at most {count}",
-            remedy="look at the message counts in `leveret ctl list_queues`, then run the command"
-            " again for the remaining messages",
-        ) from None
-    if moved.is_full:
-        return MoveResult(messages=moved.messages, end="full")
-    return MoveResult(messages=moved.messages, end="done" if moved.messages else "empty")
-
-
-def queue_busy_error() -> OperationError:
-    """Return the error for a queue that is busy with another move or cancellation."""
-    return OperationError(
-        "unavailable",
-        "somebody else is already moving or cancelling messages of this queue",
-        remedy="try again when they are done",
-    )

@@ -16,15 +16,14 @@ from leveret.management.operations.access_rules import (
     VHOST_CONTENTS_ACCESS,
     VHOST_OVERVIEW_ACCESS,
     has_tag,
-    may_read_topic,
-    may_use,
 )
-from leveret.management.operations.catalog_access import read_catalog_requiring
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
-from leveret.management.operations.table import current_principal
+from leveret.node.operations.catalog_access import read_catalog_requiring
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.permissions import may_read_topic, may_use
+from leveret.node.operations.table import current_principal
 
 from .listing import RPC_TIMEOUT_S
 

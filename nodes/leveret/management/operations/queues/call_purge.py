@@ -13,16 +13,21 @@ from leveret.broker.queues.group_headers import encode_group_name
 from leveret.broker.queues.messages import GetCounts
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Queue
-from leveret.management.operations.access_rules import QueueAccess, may_revoke
-from leveret.management.operations.call_index import DeletedCall
+from leveret.jobs.calls.deleted_calls import begins_with_calls, read_calls
+from leveret.jobs.index.call_index import DeletedCall
+from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import (
+    ask_queue_actor,
+    call_queue_leader,
+    find_queue,
+    run_as_leader,
+)
+from leveret.node.operations.permissions import may_revoke
 from leveret.node.plurals import Count, were
 from leveret.task_protocol.names import RESULT_STREAM
-
-from .deleted_calls import begins_with_calls, read_calls
-from .leaders import ask_queue_actor, call_queue_leader, find_queue, run_as_leader
 
 PURGE_TIME_LIMIT_S: Final = 4.0
 SELECTED_CALLS_MAX: Final = 100_000

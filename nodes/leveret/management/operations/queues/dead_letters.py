@@ -14,11 +14,11 @@ from leveret.broker.routing.explain import explain_routing
 from leveret.broker.routing.router import RouterRegistry
 from leveret.catalog.model import CatalogModel, Exchange
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
-from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
 from leveret.management.operations.rows import JsonObject, Rows
+from leveret.node.operations.catalog_access import read_catalog_requiring
 
 from .counts import select_queues
 from .listing import QueueKey, describe_queues

@@ -18,15 +18,15 @@ from leveret.broker.queues.actions.peek import PEEK_MESSAGES_MAX, CountDelayed
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import ReadableQueueAccess
 from leveret.management.operations.accounts.own_rights import show_queue_rights
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.operation import operation
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import JsonObject
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import run_as_leader
 
-from .leaders import run_as_leader
 from .messages import MessageInfo, list_delayed, peek_local_queue
 
 RPC_TIMEOUT_S: Final = 3.0

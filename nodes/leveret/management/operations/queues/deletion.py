@@ -8,12 +8,12 @@ from leveret.broker.queues.actions.selection import CountAfter
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import AmqpQueueAccess
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import call_queue_leader, find_queue, run_as_leader
 from leveret.node.plurals import Count, were
 
 from .call_purge import PurgeProgress, find_end_of_calls, purge_calls
-from .leaders import call_queue_leader, find_queue, run_as_leader
 from .listing import check_conditions, delete_found_queue
 
 

@@ -28,19 +28,10 @@ from leveret.management.operations.access_rules import (
     VHOST_CONTENTS_ACCESS,
     VHOST_OVERVIEW_ACCESS,
     AmqpQueueAccess,
-    may_use_queue,
-)
-from leveret.management.operations.catalog_access import (
-    ChangeOutcome,
-    change_catalog,
-    read_catalog_requiring,
 )
 from leveret.management.operations.cluster.status import cluster_status
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.connections.clients import consumers_of
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.direct_channel import direct_channel
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import EMPTY_TABLE, ApiCall, bad_request, not_found
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -69,8 +60,18 @@ from leveret.management.operations.stats import (
     net_count,
     stats_json,
 )
-from leveret.management.operations.table import SUPERUSER, current_principal
 from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.node.operations.catalog_access import (
+    ChangeOutcome,
+    change_catalog,
+    read_catalog_requiring,
+)
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.direct_channel import direct_channel
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import ask_queue_actor, find_queue, queue_not_found
+from leveret.node.operations.permissions import may_use_queue
+from leveret.node.operations.table import SUPERUSER, current_principal
 from leveret.node.plurals import Count
 
 from .counts import (
@@ -79,11 +80,6 @@ from .counts import (
     count_local_messages,
     count_local_queues,
     select_queues,
-)
-from .leaders import (
-    ask_queue_actor,
-    find_queue,
-    queue_not_found,
 )
 from .traffic import QueueTimeSeries, QueueTraffic, get_queue_history, list_traffic
 

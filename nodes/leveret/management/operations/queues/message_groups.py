@@ -13,7 +13,6 @@ import trio
 from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.actions.message_groups import (
     FindGroups,
-    ListGroups,
     NoGroups,
     PurgeGroup,
     SetGroupPaused,
@@ -22,18 +21,24 @@ from leveret.broker.queues.actions.selection import SequenceSet
 from leveret.broker.queues.group_headers import encode_group_name
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.task_limits import format_limit, reached_limits
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import (
+    LEADER_TIMEOUT_S,
+    LeaderTooOld,
+    call_queue_leader,
+    find_queue,
+    run_as_leader,
+)
+from leveret.node.operations.message_groups import GroupInfo, list_local_groups
 from leveret.node.plurals import Count, were
 from leveret.task_protocol.work_reports import AT_MOST, WorkReport
 
 from .actions import DeletedCount, PauseResult
 from .call_purge import find_end_of_calls, purge_calls
-from .leaders import LEADER_TIMEOUT_S, LeaderTooOld, call_queue_leader, find_queue, run_as_leader
 
 SUBJECT: Final = "Messages"
-GROUPS_LISTED_MAX: Final = 1_000
 GROUPS_IN_METRICS_MAX: Final = 10
 _UNKNOWN_GROUP_NOTE: Final = (
     ", but no message has this group at the moment. The groups of tasks have names such as "
@@ -45,22 +50,6 @@ class GroupPauseResult(PauseResult, frozen=True, kw_only=True, omit_defaults=Tru
     """`is_unknown` is set if the group had no messages and wasn't paused."""
 
     is_unknown: bool = False
-
-
-class GroupInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A message group. The group "" has the messages that name no group.
-
-    in_progress: the messages that count toward the group's limit, but no more than `at_most`.
-    limits: the limits for which calls of the group's task are waiting.
-    waited_s: how long the oldest ready message has waited, at most since the last leader change.
-    """
-
-    group: str
-    messages: int
-    in_progress: int
-    waited_s: int
-    is_paused: bool
-    limits: tuple[str, ...] = ()
 
 
 @operation(access=QueueAccess(queue="read"), http="GET /api/queues/{vhost}/{queue}/groups")
@@ -96,24 +85,6 @@ def _with_limits(group: GroupInfo, limits: list[WorkReport]) -> GroupInfo:
 @list_message_groups.command()
 def _print_groups(target: CommandTarget, reply: list[GroupInfo]) -> None:
     target.print_table(reply, ("group", "messages", "in_progress", "waited_s", "is_paused"))
-
-
-@operation(name="node list_message_groups")
-async def list_local_groups(
-    context: NodeContext, uid: int, count: int, prefix: str = ""
-) -> list[GroupInfo]:
-    """Return the largest and the paused groups of a queue that this node leads."""
-    action = ListGroups(min(count, GROUPS_LISTED_MAX), prefix.encode())
-    return [
-        GroupInfo(
-            group=one.name.decode(errors="replace"),
-            messages=one.messages,
-            in_progress=one.in_progress,
-            waited_s=one.waited_ms // 1000,
-            is_paused=one.is_paused,
-        )
-        for one in await run_as_leader(context, uid, action)
-    ]
 
 
 async def largest_local_groups(context: NodeContext) -> dict[int, list[GroupInfo]]:

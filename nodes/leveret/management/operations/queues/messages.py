@@ -24,15 +24,14 @@ from leveret.broker.queues.actions.peek import (
     ReadBody,
 )
 from leveret.management.operations.access_rules import QueueAccess
-from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import ApiCall, bad_request
 from leveret.management.operations.number_validation import is_whole_number
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
+from leveret.node.operations.cluster_rpc import ClusterRpc
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import call_queue_leader, find_queue, run_as_leader
 from leveret.transport import NodeId
-
-from .leaders import call_queue_leader, find_queue, run_as_leader
 
 SUBJECT: Final = "Messages"
 BODY_BYTES_MAX: Final = 4096

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.management.operations.operation import CommandTarget
+from leveret.node.operations.catalog_access import ChangeOutcome
 from leveret.node.plurals import Count, were
 
 from .call_purge import SELECTED_CALLS_MAX, CallSelection, select_calls

@@ -8,10 +8,10 @@ import msgspec
 
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.catalog.commands import DeclareQueue
-from leveret.management.operations.catalog_access import change_catalog, read_catalog_requiring
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import operation
+from leveret.node.operations.catalog_access import change_catalog, read_catalog_requiring
+from leveret.node.operations.errors import OperationError
 
 
 class RestoredBatch(msgspec.Struct, frozen=True):

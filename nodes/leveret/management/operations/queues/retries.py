@@ -11,24 +11,22 @@ from leveret.amqp.editing import ATTEMPTS_HEADER, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.actions.move import MOVE_BYTES_MAX, MOVE_MESSAGES_MAX
+from leveret.jobs.calls.batches import BatchResult, Cursor
+from leveret.jobs.calls.removal import move_local_messages
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.bulk import (
     BULK_OPTIONS,
     BatchLimit,
-    BatchResult,
-    Cursor,
     batch_request,
     confirm_and_apply,
     repeat_through_failover,
 )
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
-from leveret.management.operations.table import Principal
+from leveret.node.operations.leaders import call_queue_leader, find_queue, run_as_leader
+from leveret.node.operations.table import Principal
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
-
-from .actions import move_local_messages
-from .leaders import call_queue_leader, find_queue, run_as_leader
 
 if TYPE_CHECKING:
     from leveret.broker.queues.leader.queue_leader import QueueLeader

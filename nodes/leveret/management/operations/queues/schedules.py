@@ -19,6 +19,7 @@ from leveret.broker.queues.actions.criteria import CriteriaMatcher, SearchCriter
 from leveret.broker.queues.actions.search import SearchStep
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
+from leveret.node.operations.leaders import run_as_leader
 from leveret.task_protocol.periodic import (
     ACCEPTS_HEADER,
     STATUS_HEADER,
@@ -27,8 +28,6 @@ from leveret.task_protocol.periodic import (
     PeriodicStatus,
     RunAnswer,
 )
-
-from .leaders import run_as_leader
 
 _TYPES_HEADER: Final = "x-leveret-types"
 """As in `client/type_tags.py`, which a node doesn't load."""

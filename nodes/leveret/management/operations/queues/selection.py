@@ -13,9 +13,9 @@ from leveret.management.operations.access_rules import AmqpQueueAccess, QueueAcc
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.number_validation import check_bounds
 from leveret.management.operations.operation import operation
+from leveret.node.operations.leaders import call_queue_leader, find_queue, run_as_leader
 
 from .call_purge import PurgeProgress, find_end_of_calls, purge_calls
-from .leaders import call_queue_leader, find_queue, run_as_leader
 from .message_groups import purge_group
 
 BOUNDS_MAX: Final = 20_000

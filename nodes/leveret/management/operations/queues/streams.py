@@ -15,22 +15,21 @@ from leveret.management.operations.access_rules import (
     AmqpQueueAccess,
     ConnectionAccess,
 )
-from leveret.management.operations.catalog_access import ChangeOutcome, read_catalog_requiring
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.connections.client_positions import RPC_TIMEOUT_S
 from leveret.management.operations.connections.clients import DESCRIBE_TIMEOUT_S
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import ErrorKind, OperationError
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import Option, VhostArgument, VhostFilter, operation
 from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import JsonObject, Rows
-from leveret.management.operations.table import current_origin
+from leveret.node.operations.catalog_access import ChangeOutcome, read_catalog_requiring
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import ErrorKind, OperationError
+from leveret.node.operations.leaders import call_queue_leader, find_queue
+from leveret.node.operations.table import current_origin
 from leveret.protocols.stream.descriptions import DescribeStreams, PublisherInfo, SubscriptionInfo
 from leveret.protocols.stream.frames import RequestRefused, ResponseCode
 from leveret.protocols.stream.topology import PARTITIONS_MAX, StreamTopology
-
-from .leaders import call_queue_leader, find_queue
 
 if TYPE_CHECKING:
     from leveret.broker.connections.client_index import ConnectedClient

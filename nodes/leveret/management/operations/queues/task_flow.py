@@ -7,11 +7,12 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from leveret.actors import paced
-from leveret.management.operations.access_rules import QueueAccess, may_use_queue
-from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.sampling.queue_history import CallEnds
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.permissions import may_use_queue
 
 from .roles import holds_work, is_store
 

@@ -10,16 +10,16 @@ import msgspec
 
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
 from leveret.management.operations.rows import JsonObject, map_cooperatively
 from leveret.management.operations.sampling.queue_history import QueueHistory, QueueSample
 from leveret.management.operations.sampling.rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.leaders import find_queue
 
 from .counts import select_queues
-from .leaders import find_queue
 
 RPC_TIMEOUT_S: Final = 2.0
 

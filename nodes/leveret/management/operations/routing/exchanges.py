@@ -29,10 +29,7 @@ from leveret.catalog.model import (
     Queue,
 )
 from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
-from leveret.management.operations.catalog_access import ChangeOutcome, read_catalog_requiring
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.direct_channel import direct_channel
 from leveret.management.operations.http_call import EMPTY_TABLE, ApiCall, HttpReply, not_found
 from leveret.management.operations.operation import VhostFilter, operation
 from leveret.management.operations.queues.counts import entities_in_vhosts, select_queues
@@ -54,6 +51,9 @@ from leveret.management.operations.rows import (
     rows_by_vhost,
 )
 from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.node.operations.catalog_access import ChangeOutcome, read_catalog_requiring
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.direct_channel import direct_channel
 
 SUBJECT: Final = "Queues, exchanges and clients"
 DEFAULT_EXCHANGE: Final = "amq.default"

@@ -17,9 +17,7 @@ from leveret.broker.routing.explain import RoutingHop, describe_routes, explain_
 from leveret.broker.routing.near_misses import RoutedMessage, find_near_misses
 from leveret.broker.routing.router import RouterRegistry
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
-from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.http_call import EMPTY_TABLE, ApiCall
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -27,8 +25,10 @@ from leveret.management.operations.operation import (
     VhostArgument,
     operation,
 )
-from leveret.management.operations.queues.leaders import queue_not_found
 from leveret.node.definitions.json_tables import arguments_as_json
+from leveret.node.operations.catalog_access import read_catalog_requiring
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import queue_not_found
 
 from .exchanges import find_exchange
 

@@ -22,18 +22,18 @@ from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.outside_users import Subject
 from leveret.broker.queues.protocol import GetOk
 from leveret.management.operations.access_rules import MANAGEMENT
-from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.direct_channel import (
+from leveret.management.operations.http_call import BODY_BYTES_MAX, ApiCall, HttpError, bad_request
+from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
+from leveret.management.operations.rows import JsonObject
+from leveret.node.operations.catalog_access import read_catalog_requiring
+from leveret.node.operations.direct_channel import (
     check_vhost_access,
     direct_channel,
     publish_refused_error,
 )
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.http_call import BODY_BYTES_MAX, ApiCall, HttpError, bad_request
-from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
-from leveret.management.operations.rows import JsonObject
-from leveret.management.operations.table import SUPERUSER, current_principal
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER, current_principal
 
 from .exchanges import exchange_name_from_path
 

@@ -14,9 +14,7 @@ from leveret.broker.queues.actions.observe import ObserveQueue, QueueObservation
 from leveret.broker.queues.replicated.balance import Balance
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
-from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
 from leveret.management.operations.problems.bottlenecks import (
     Bottleneck,
@@ -24,9 +22,11 @@ from leveret.management.operations.problems.bottlenecks import (
     length_limit_bottlenecks,
 )
 from leveret.management.operations.problems.listing import local_problems
-from leveret.management.operations.queues.leaders import queue_not_found, run_as_leader
 from leveret.management.operations.queues.roles import is_delay_queue
 from leveret.management.operations.task_limits import reached_limits
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import queue_not_found, run_as_leader
 from leveret.node.plurals import Count
 from leveret.task_protocol.work_reports import BOTTLENECKS
 

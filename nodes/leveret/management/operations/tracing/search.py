@@ -12,21 +12,12 @@ import trio
 from leveret.broker.queues.actions.criteria import CriteriaMatcher, SearchCriteria
 from leveret.broker.queues.actions.peek import PEEK_BYTES_MAX, PEEK_MESSAGES_MAX, PeekedMessage
 from leveret.broker.queues.actions.search import SearchStep
-from leveret.management.operations.access_rules import QueueAccess, may_revoke
+from leveret.jobs.calls.removal import discard_local_messages, move_local_messages
+from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
-from leveret.management.operations.queues.actions import (
-    check_may_move,
-    discard_local_messages,
-    move_local_messages,
-)
-from leveret.management.operations.queues.leaders import (
-    call_queue_leader,
-    find_queue,
-    run_as_leader,
-)
+from leveret.management.operations.queues.actions import check_may_move
 from leveret.management.operations.queues.listing import confirm_if_system_queue, list_queues
 from leveret.management.operations.queues.messages import (
     BODY_BYTES_MAX,
@@ -34,6 +25,9 @@ from leveret.management.operations.queues.messages import (
     describe_messages,
 )
 from leveret.node.configuration.units import SECONDS, SIZE
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import call_queue_leader, find_queue, run_as_leader
+from leveret.node.operations.permissions import may_revoke
 from leveret.node.plurals import Count, agree, were
 
 SUBJECT: Final = "Messages"

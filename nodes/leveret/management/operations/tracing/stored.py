@@ -19,10 +19,10 @@ from leveret.broker.tracing.archive import EventGroup, EventKind
 from leveret.broker.tracing.fingerprint_parser import parse_fingerprint
 from leveret.catalog.model import Queue
 from leveret.consensus.entries import payload_timestamp
+from leveret.jobs.workflows.history import is_run, read_history_messages
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.queues.leaders import run_as_leader
-from leveret.management.operations.workflows.history import is_run, read_history_messages
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import run_as_leader
 from leveret.task_protocol.histories.records import StepFailed
 from leveret.task_protocol.histories.timeline import failure_reason
 

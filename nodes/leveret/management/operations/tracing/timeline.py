@@ -25,19 +25,15 @@ from leveret.broker.outside_users import Subject, settle
 from leveret.broker.stream_keys import DELETE_HEADER, KEY_ARGUMENT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
 from leveret.broker.tracing.fingerprint_parser import parse_fingerprint
-from leveret.management.operations.access_rules import (
-    VhostAccess,
-    has_tag,
-    is_own_name,
-    may_read_topic,
-)
-from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.jobs.workflows.history import is_run
+from leveret.management.operations.access_rules import VhostAccess, has_tag, is_own_name
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.direct_channel import direct_channel
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import CommandTarget, Option, operation
-from leveret.management.operations.table import SUPERUSER, Principal, current_principal
-from leveret.management.operations.workflows.history import is_run
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.direct_channel import direct_channel
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.permissions import may_read_topic
+from leveret.node.operations.table import SUPERUSER, Principal, current_principal
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report, ResultReader

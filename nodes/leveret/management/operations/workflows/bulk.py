@@ -14,26 +14,19 @@ from leveret.actors import paced
 from leveret.broker.run_places import may_have_limits
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
-from leveret.management.operations.access_rules import VhostAccess, may_use_queue
+from leveret.jobs.calls.batches import BATCH_TIME_LIMIT_S, BatchResult, Cursor
+from leveret.jobs.calls.labels import LabelFilter
+from leveret.jobs.workflows.history import load_history
+from leveret.management.operations.access_rules import VhostAccess
 from leveret.management.operations.bulk import (
-    BATCH_TIME_LIMIT_S,
     BULK_OPTIONS,
     BatchLimit,
-    BatchResult,
-    Cursor,
     batch_request,
     confirm_and_apply,
     repeat_through_failover,
 )
-from leveret.management.operations.catalog_access import change_catalog, read_catalog_requiring
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.labels import (
-    LABEL_OPTION,
-    LabelFilter,
-    WrittenLabels,
-    read_labels,
-)
+from leveret.management.operations.labels import LABEL_OPTION, WrittenLabels, read_labels
 from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import (
     CommandTarget,
@@ -43,13 +36,15 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.node.configuration.units import SECONDS
+from leveret.node.operations.catalog_access import change_catalog, read_catalog_requiring
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.permissions import may_use_queue
 from leveret.task_protocol.bulk import BATCH_MAX, Selection
 from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.timeline import failure_reason
 
 from .control import ACCEPT_HELP, cancel_run, resume_run, send_to_run
-from .history import load_history
 from .retry_plan import NEW_KEYS_HELP, RetryPlan, RetrySkipped
 from .runs import history_queues, shown_run_state
 from .step_failure import find_step_failure

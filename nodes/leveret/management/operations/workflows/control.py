@@ -15,9 +15,11 @@ import trio
 
 from leveret.catalog.model import Queue
 from leveret.extensions.run_states import GetRunState
+from leveret.jobs.publishing import publish_records
+from leveret.jobs.workflows.history import PREVIEW_BYTES, load_history, read_history_messages
+from leveret.jobs.workflows.step_revocation import revoke_steps
 from leveret.management.operations.access_rules import WorkflowRunAccess
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
 from leveret.management.operations.operation import (
     CommandTarget,
     JsonText,
@@ -26,7 +28,7 @@ from leveret.management.operations.operation import (
     VhostArgument,
     operation,
 )
-from leveret.management.task_services.workflows.step_revocation import revoke_steps
+from leveret.node.operations.errors import OperationError
 from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import (
@@ -45,8 +47,7 @@ from leveret.task_protocol.histories.records import (
 from leveret.task_protocol.histories.signal_keys import keyed_id
 from leveret.task_protocol.histories.timeline import Event, failure_reason, timeline
 
-from .history import PREVIEW_BYTES, find_run, load_history, read_history_messages
-from .publishing import publish_records
+from .lookup import find_run
 from .retry_plan import NEW_KEYS_HELP, NEW_KEYS_REMEDY, RetryPlan, RetrySkipped
 from .step_failure import find_step_failure
 

@@ -7,16 +7,16 @@ from typing import Final, Literal
 
 from leveret.actors import paced
 from leveret.catalog.model import Queue
-from leveret.management.operations.access_rules import may_use_queue
+from leveret.jobs.workflows.history import load_history
 from leveret.management.operations.bulk import repeat_through_failover
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.permissions import may_use_queue
 from leveret.task_protocol.histories import names, records, run_states
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record, Reopen, Retry, Version
 from leveret.task_protocol.histories.timeline import Event, timeline
 
-from .history import load_history
 from .step_failure import StepFailure, find_interruption, find_step_failure
 
 RETRIED_STEPS_MAX: Final = 250

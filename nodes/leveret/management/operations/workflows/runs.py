@@ -14,23 +14,14 @@ from leveret.actors import paced
 from leveret.broker.queues.messages import GetCounts
 from leveret.broker.run_places import lacks_place, limits_of_run
 from leveret.catalog.model import Binding, CatalogModel, Queue
-from leveret.management.operations.access_rules import (
-    ReadableQueueAccess,
-    WorkflowRunAccess,
-    may_use_queue,
-)
-from leveret.management.operations.call_records import summarize_record
-from leveret.management.operations.catalog_access import read_catalog_requiring
-from leveret.management.operations.cluster_wide import call_all_nodes
+from leveret.jobs.calls.labels import LabelFilter, run_labels
+from leveret.jobs.calls.records import summarize_record
+from leveret.jobs.workflows.history import is_run, load_history_with_past, read_history_messages
+from leveret.jobs.workflows.listed_state import listed_run_state
+from leveret.jobs.workflows.waiting import find_waits
+from leveret.management.operations.access_rules import ReadableQueueAccess, WorkflowRunAccess
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.errors import OperationError
-from leveret.management.operations.labels import (
-    LABEL_OPTION,
-    LabelFilter,
-    WrittenLabels,
-    read_labels,
-    run_labels,
-)
+from leveret.management.operations.labels import LABEL_OPTION, WrittenLabels, read_labels
 from leveret.management.operations.operation import (
     CommandTarget,
     Option,
@@ -38,8 +29,12 @@ from leveret.management.operations.operation import (
     VhostArgument,
     operation,
 )
-from leveret.management.operations.queues.leaders import ask_queue_actor
 from leveret.management.operations.rows import format_utc_time
+from leveret.node.operations.catalog_access import read_catalog_requiring
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import ask_queue_actor
+from leveret.node.operations.permissions import may_use_queue
 from leveret.node.plurals import Count, agree
 from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.histories.progress import StepGroup, Wait, group_steps, place_wait
@@ -48,9 +43,8 @@ from leveret.task_protocol.histories.timeline import Event, failure_reason, time
 from leveret.task_protocol.labels import Labels, format_labels
 from leveret.task_protocol.record_summary import RecordSummary, describe_record
 
-from .history import find_run, is_run, load_history_with_past, read_history_messages
+from .lookup import find_run
 from .times import local_run_times
-from .waiting import find_waits
 
 SUBJECT: Final = "Workflows"
 RUNS_SEARCHED_MAX: Final = 10_000
@@ -353,15 +347,6 @@ def _runs_in_state(
     model: CatalogModel, vhost: str, workflow: str, state: str
 ) -> Collection[Binding]:
     return model.bindings_from(vhost, names.listing_exchange_name(workflow, state))
-
-
-def listed_run_state(model: CatalogModel, queue: Queue) -> str:
-    """Return a run's state according to the catalog, without reading its history."""
-    for binding in model.bindings_to(queue.vhost, "queue", queue.name):
-        state = names.split_history_queue_name(binding.source)[1].upper()
-        if state in run_states.LISTED_STATES:
-            return state
-    return run_states.RUNNING
 
 
 def is_waiting(model: CatalogModel, queue: Queue) -> bool:

@@ -6,11 +6,10 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from leveret.actors import paced
+from leveret.jobs.workflows.history import read_local_record
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.task_protocol.histories.records import Ended, Start
-
-from .history import read_local_record
 
 RECORDS_READ_MAX: Final = 8
 """The number of records at each end of a history that are searched for its start and its end."""

@@ -1,0 +1,89 @@
+"""The components of a running node that serve tasks and workflows."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+import trio
+
+from leveret.node.operations.context import CoreContext
+from leveret.task_protocol.histories.history import History
+
+if TYPE_CHECKING:
+    from leveret.catalog.model import Queue
+
+    from .index.call_index import CallIndex, DeletedCall
+    from .index.task_index import StepTaskIndex
+    from .index.task_queues import TaskQueues
+
+
+class KnownRunState(NamedTuple):
+    """The state of a workflow run, for as long as its history has this `version`."""
+
+    version: tuple[int, int, str]
+    state: str
+    start_id: str
+    end_sequence: int
+    input_id: str
+    input_at_ms: int
+    tenant: str
+    is_id_free: bool
+
+
+@dataclass
+class FollowedRun:
+    """A run's history up to `next_sequence`, kept while somebody looks at the list of runs."""
+
+    version: object
+    history: History = field(default_factory=History)
+    next_sequence: int = 1
+    input_sequence: int = -1
+    """The number of the latest signal or cancel."""
+    asked_s: float = 0.0
+
+
+class RunRequests:
+    """The runs that a background service is asked to look at, by virtual host and queue name."""
+
+    def __init__(self) -> None:
+        self._runs: dict[tuple[str, str], None] = {}
+        self.is_pending = trio.Event()
+
+    def add(self, vhost: str, runs: Iterable[str]) -> None:
+        """Wake the service, if there are any runs."""
+        for run in runs:
+            self._runs[vhost, run] = None
+            self.is_pending.set()
+
+    def take(self) -> list[tuple[str, str]]:
+        """Return the requests, oldest first, and forget them."""
+        runs = list(self._runs)
+        self._runs = {}
+        self.is_pending = trio.Event()
+        return runs
+
+
+@dataclass(kw_only=True)
+class JobContext(CoreContext):
+    """A running node, with what it knows about calls and runs."""
+
+    task_queues: TaskQueues
+    step_tasks: StepTaskIndex
+    run_states: OrderedDict[int, KnownRunState] = field(default_factory=OrderedDict)
+    followed_runs: dict[int, FollowedRun] = field(default_factory=dict)
+    runs_with_revocations: RunRequests = field(default_factory=RunRequests)
+    cancelled_runs: RunRequests = field(default_factory=RunRequests)
+    """The runs whose wake-ups should overtake the others, in the queues that this node leads."""
+    calls: CallIndex
+    end_deleted_calls: Callable[[Queue, Sequence[DeletedCall]], Awaitable[None]]
+    """Stores an end for calls whose messages an operator has deleted from a queue."""
+    delete_records: Callable[[Queue, Sequence[DeletedCall]], Awaitable[None]]
+    """Deletes the output and the log of such calls, if they had failed."""
+    withdrawing_signals: Callable[[Queue], AbstractAsyncContextManager[None]]
+    """Takes a run's unread signals off the failed calls, after a block that continues the run."""
+    expiring_runs: dict[tuple[str, str], set[str]] = field(default_factory=dict)
+    """The failed runs that will soon be deleted, by vhost and wake-up queue."""

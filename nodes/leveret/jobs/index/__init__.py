@@ -1,0 +1,1 @@
+"""Indexes the calls in the queues that this node leads."""

@@ -1,0 +1,1 @@
+"""Stores and changes the limits of tasks and workflows."""

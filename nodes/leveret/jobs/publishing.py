@@ -1,0 +1,60 @@
+"""Publishes workflow records from a node, as a client program would."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from leveret.amqp import Properties
+from leveret.amqp.delivery import encode_record, encode_route
+from leveret.broker.channels.in_process import InProcessChannel, run_channel
+from leveret.node.operations.errors import OperationError
+from leveret.task_protocol.histories import wire
+from leveret.task_protocol.histories.records import Record
+
+from .context import JobContext
+
+
+async def publish_records(
+    context: JobContext,
+    vhost: str,
+    published: Iterable[Record],
+    queue: str,
+    *cc: str,
+    delay_ms: int = 0,
+) -> None:
+    """Like `publish_messages`, for records."""
+    now_ms = context.services.now_ms()
+    headers = {"x-delay": delay_ms} if delay_ms else {}
+    messages = ((wire.encode(record, now_ms, **headers), record.body) for record in published)
+    await publish_messages(context, vhost, messages, queue, *cc)
+
+
+async def publish_messages(
+    context: JobContext,
+    vhost: str,
+    messages: Iterable[tuple[Properties, bytes]],
+    queue: str,
+    *cc: str,
+) -> None:
+    """Store messages in `queue` and in the queues `cc`.
+
+    Raises:
+        OperationError: the broker didn't store them.
+    """
+    if context.alarms.reason is not None:
+        raise OperationError(
+            "unavailable",
+            "the request cannot be sent, because an alarm is blocking all publishers: "
+            f"{context.alarms.reason}",
+        )
+    route = encode_route("", queue)
+    records = [
+        encode_record(route, properties.encode(len(body)), body) for properties, body in messages
+    ]
+    async with run_channel(InProcessChannel(context.services, vhost, "")) as channel:
+        is_stored = await channel.store_as_node(queue, records, cc_keys=cc)
+    if not is_stored:
+        raise OperationError(
+            "unavailable",
+            "the broker could not store your request; try again",
+        )

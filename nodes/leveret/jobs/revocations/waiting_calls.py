@@ -1,0 +1,246 @@
+"""Finds the messages of revoked calls, and takes them out of the way of new calls.
+
+A call that is missed here still doesn't start, because its revocation is stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from functools import cached_property
+from typing import Final, Literal
+
+import msgspec
+import trio
+
+from leveret.actors import paced
+from leveret.amqp import Properties
+from leveret.amqp.errors import AmqpError
+from leveret.broker.arguments import decode_arguments
+from leveret.broker.queues.actions.move import (
+    DestinationGone,
+    MoveInterrupted,
+    MoveMessages,
+    MoveSelection,
+)
+from leveret.broker.queues.actions.operator_actions import ExemptMessages, LeaderBusy
+from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
+from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
+from leveret.catalog.commands import DeleteQueue
+from leveret.catalog.model import Queue
+from leveret.extensions.resumption import digest_of
+from leveret.jobs.context import JobContext
+from leveret.jobs.index.call_index import keys_of
+from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import run_as_leader
+from leveret.node.operations.operation import node_operation
+from leveret.task_protocol.enqueued import shown_name_in
+from leveret.task_protocol.histories.names import is_history_queue
+from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
+from leveret.task_protocol.revocations import revocation_id
+
+from .store import catch_up
+
+SEARCH_TIMEOUT_S: Final = 3.0
+RPC_TIMEOUT_S: Final = 4.0
+STEP_MESSAGES: Final = 250
+
+Mode = Literal["find", "release"]
+"""With "release", a search also frees what the calls hold."""
+
+
+class FoundCalls(msgspec.Struct):
+    """The result of a search."""
+
+    names: dict[str, str] = {}
+    """The task's name, by the ID of each call that had a message."""
+    queues: dict[str, list[int]] = {}
+    """The uids of the queues that have these messages."""
+    holders: list[tuple[str, int | None]] = []
+    """The ID of each call that a worker has, and that worker's node. None if it is disconnected."""
+    step_ids: list[str] = []
+    """The calls that are steps of workflows."""
+    runs: list[str] = []
+    """The history queues of those steps."""
+    revocation_ids: list[str] = []
+    """The IDs that revoke the steps which an operator's retry has sent again."""
+    waiting_ids: list[str] = []
+    """The ID of each ready or delayed message of a step, unless a worker has announced the step."""
+    returned_ids: list[str] = []
+    """Those of them that were delivered before, so a worker that is out of reach may run them."""
+    has_held_locks: bool = False
+    """Whether a worker has a call whose unique key isn't free yet."""
+    is_complete: bool = False
+    groups: list[int] = []
+    """In one node's reply, the Raft groups whose queues it has searched."""
+
+    @property
+    def is_released(self) -> bool:
+        """Whether the calls are known to be out of the way."""
+        return self.is_complete and not self.has_held_locks
+
+
+async def find_calls(
+    context: JobContext, vhost: str, keys: Collection[str], mode: Mode
+) -> FoundCalls:
+    """Search all task queues for the calls with these keys."""
+    found = FoundCalls(is_complete=True)
+    if not keys:
+        return found
+    replies, _ = await call_all_nodes(
+        context,
+        find_local_calls,
+        timeout_s=RPC_TIMEOUT_S,
+        vhost=vhost,
+        keys=list(keys),
+        mode=mode,
+    )
+    unsearched = {group.group_id for group in context.groups if group.group_id}
+    for reply in replies.values():
+        found.names |= reply.names
+        found.holders += reply.holders
+        found.step_ids += reply.step_ids
+        found.runs += reply.runs
+        found.revocation_ids += reply.revocation_ids
+        found.waiting_ids += reply.waiting_ids
+        found.returned_ids += reply.returned_ids
+        for id_, uids in reply.queues.items():
+            found.queues.setdefault(id_, []).extend(uids)
+        found.has_held_locks |= reply.has_held_locks
+        found.is_complete &= reply.is_complete
+        unsearched.difference_update(reply.groups)
+    found.is_complete &= not unsearched
+    return found
+
+
+@node_operation("node find_calls")
+async def find_local_calls(
+    context: JobContext, vhost: str, keys: list[str], mode: Mode
+) -> FoundCalls:
+    """Search the task queues that this node leads."""
+    shards = context.services.logs.shards
+    found = FoundCalls(groups=[number for number, shard in shards.items() if shard.is_leader])
+    wanted = set(keys)
+    failures = 0
+    with trio.move_on_after(SEARCH_TIMEOUT_S):
+        if mode == "find":  # an absence must be certain
+            for group in found.groups:
+                await catch_up(context, group)
+        async for queue in paced(await context.calls.find_queues(vhost, keys)):
+            try:
+                await _QueueSearch(context, queue, wanted, found).run(mode)
+            except OperationError, LeaderBusy, MoveInterrupted, DestinationGone:
+                failures += 1
+        found.is_complete = not failures and all(shards[group].is_leader for group in found.groups)
+    return found
+
+
+class _QueueSearch:
+    """Searches one queue, and adds to `found`."""
+
+    def __init__(
+        self, context: JobContext, queue: Queue, keys: set[str], found: FoundCalls
+    ) -> None:
+        self._context = context
+        self._queue = queue
+        self._keys = keys
+        self._found = found
+        features = context.services.queue_features(queue)
+        self._is_limited = (features.max_length, features.max_length_bytes) != (None, None)
+
+    async def run(self, mode: Mode) -> None:
+        sequences = await self._context.calls.find(self._queue, self._keys)
+        for start in range(0, len(sequences), STEP_MESSAGES):
+            peek = PeekSequences(sequences[start : start + STEP_MESSAGES], body_bytes=0)
+            messages = await run_as_leader(self._context, self._queue.uid, peek)
+            calls = []
+            async for message in paced(messages):
+                with suppress(AmqpError):
+                    call = _Call(message)
+                    if call.name and self._keys.intersection(call.keys):
+                        self._record(call)
+                        calls.append(call)
+            if mode == "release":
+                await self._release(calls)
+
+    @cached_property
+    def _announced_digests(self) -> set[bytes]:
+        state = self._context.services.queue_state(self._queue.uid)
+        return state.sessions.announced_digests() if state and state.sessions else set()
+
+    def _record(self, call: _Call) -> None:
+        found = self._found
+        holder = call.message.holder
+        found.names[call.id] = call.name
+        found.queues.setdefault(call.id, []).append(self._queue.uid)
+        if is_history_queue(call.reply_to):
+            found.step_ids.append(call.id)
+            found.runs.append(call.reply_to)
+            if (id_ := revocation_id(call.id, call.headers)) != call.id:
+                found.revocation_ids.append(id_)
+            is_waiting = call.message.place in {"ready", "delayed"}
+            if is_waiting and digest_of(call.id) not in self._announced_digests:
+                found.waiting_ids.append(call.id)
+                if call.message.place == "ready" and call.message.redelivered:
+                    found.returned_ids.append(call.id)
+        if call.message.place == "unacknowledged":
+            found.holders.append((call.id, None if holder is None else holder[0]))
+
+    async def _release(self, calls: list[_Call]) -> None:
+        context = self._context
+        uid = self._queue.uid
+        to_exempt: list[int] = []
+        to_deliver: list[int] = []
+        async with trio.open_nursery() as nursery:
+            for call in calls:
+                message = call.message
+                lock = self._lock_of(call)
+                if message.place not in {"ready", "delayed"}:  # it may be running
+                    self._found.has_held_locks |= lock is not None
+                    continue
+                if lock is not None:
+                    nursery.start_soon(self._delete_lock, lock)
+                # The message stays, because a worker must report the call's end.
+                if self._is_limited:
+                    to_exempt.append(message.sequence)
+                elif message.place == "delayed":
+                    to_deliver.append(message.sequence)
+        if to_exempt:
+            await run_as_leader(context, uid, ExemptMessages(to_exempt))
+        while to_deliver:
+            # The ETA stays, for a worker that doesn't know of the revocation.
+            selection = MoveSelection(to_deliver, keeps_eta=True)
+            move = MoveMessages(uid, len(to_deliver), selection, random_bytes=context.random_bytes)
+            async with context.calls.change_lock:
+                moved = await run_as_leader(context, uid, move)
+            to_deliver = to_deliver[moved.messages :] if moved.messages else []
+
+    def _lock_of(self, call: _Call) -> Queue | None:
+        """Return the queue of a call's unique key, unless another call holds the key."""
+        name = str(call.headers.get(KEY_HEADER))
+        lock = self._context.catalog.model.queue(self._queue.vhost, name)
+        if lock is None or not name.startswith(KEY_QUEUE_PREFIX):
+            return None
+        owner = decode_arguments(lock.arguments).get(OWNER_ARGUMENT)
+        return lock if owner == owner_hash(call.id) else None
+
+    async def _delete_lock(self, lock: Queue) -> None:
+        try:
+            command = DeleteQueue(lock.vhost, lock.name, lock.uid)
+            await self._context.catalog.change(command, SEARCH_TIMEOUT_S)
+        except CatalogTimeout, ChangeRefused:
+            self._found.has_held_locks = True
+
+
+class _Call:
+    def __init__(self, message: PeekedMessage) -> None:
+        self.message = message
+        self.keys = keys_of(message.header)
+        self.id = self.keys[0]
+        properties = Properties.decode(message.header)
+        self.headers = properties.headers or {}
+        self.reply_to = properties.reply_to or ""
+        is_own_id = self.headers.get("id") == self.id  # a caller can choose the correlation ID
+        self.name = shown_name_in(self.headers) if is_own_id else ""

@@ -1,0 +1,198 @@
+"""Ends the steps whose tasks are revoked, so that no run waits for a worker to reach a message.
+
+A step that has begun must end with its result. So a node first makes sure that no worker can start
+the task any more, and only then that none has it. The first result in a history wins, and a worker
+stores its own before it lets go of the message.
+
+Requests are kept in memory. If one is lost, the watchdog repeats it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from itertools import islice
+from typing import Final, NamedTuple
+
+import trio
+
+from leveret.amqp.errors import AmqpError
+from leveret.catalog.model import Queue
+from leveret.extensions.revocations import KEYS_MAX
+from leveret.jobs.calls.step_tasks import leased_tasks, missing_tasks
+from leveret.jobs.context import JobContext
+from leveret.jobs.index.task_index import FRESH_S
+from leveret.jobs.publishing import publish_records
+from leveret.jobs.revocations.confirmation import find_unconfirmed
+from leveret.jobs.revocations.store import RevocationStore
+from leveret.jobs.revocations.waiting_calls import FoundCalls, find_calls
+from leveret.node.operations.errors import OperationError
+from leveret.node.operations.leaders import call_queue_leader
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record, StepFailed, StepSent
+from leveret.task_protocol.results import revoked_message
+
+from .history import is_run, load_history
+from .urgent_runs import hurry_local_runs
+
+log = logging.getLogger(__name__)
+
+RETRY_DELAYS_S: Final = (0, 0.3, 1.0, 2.0)
+"""A task may still be on its way to its queue, or its worker may be slow to hear of the cancel."""
+BATCH_RUNS: Final = 100
+BATCH_TIMEOUT_S: Final = 30.0
+CONCURRENT_BATCHES_MAX: Final = 4
+_JSON: Final = "application/json"
+
+
+class _Step(NamedTuple):
+    run: Queue
+    ends_without_message: bool
+    """False if its task may be running although nodes can't see it, and the run needs the result.
+    A task that is acknowledged early has no message, and its worker may be out of reach."""
+    is_terminated: bool
+    revocation_id: str
+
+
+async def serve_revoked_steps(context: JobContext) -> None:
+    """Look at the runs in `context.runs_with_revocations`, until cancelled."""
+    requests = context.runs_with_revocations
+    limit = trio.Semaphore(CONCURRENT_BATCHES_MAX)
+    async with trio.open_nursery() as nursery:
+        while True:
+            await requests.is_pending.wait()
+            async with limit:  # While the node is busy, requests add up to larger batches.
+                by_vhost = defaultdict[str, list[str]](list)
+                for vhost, run in requests.take():
+                    by_vhost[vhost].append(run)
+            for vhost, runs in by_vhost.items():
+                for start in range(0, len(runs), BATCH_RUNS):
+                    batch = runs[start : start + BATCH_RUNS]
+                    nursery.start_soon(_serve_batch, context, vhost, batch, limit)
+
+
+async def _serve_batch(
+    context: JobContext, vhost: str, runs: Collection[str], limit: trio.Semaphore
+) -> None:
+    for delay_s in RETRY_DELAYS_S:
+        await trio.sleep(delay_s)
+        async with limit:
+            try:
+                with trio.move_on_after(BATCH_TIMEOUT_S), suppress(OperationError, AmqpError):
+                    runs = await _end_steps(context, vhost, runs)
+            except Exception:
+                log.exception("could not end the revoked steps of workflow runs; trying again")
+        if not runs:
+            return
+
+
+async def _end_steps(context: JobContext, vhost: str, runs: Collection[str]) -> set[str]:
+    """End the revoked steps that no worker has. Return the runs that still have others."""
+    steps: dict[str, _Step] = {}
+    cancelled: list[str] = []
+    for name in runs:
+        run = context.catalog.model.queue(vhost, name)
+        if run is not None and is_run(context, run):
+            with _sparing_other_runs(run):
+                history = await load_history(context, run)
+                steps |= dict(_open_task_steps(run, history))
+                if history.was_cancelled:
+                    cancelled.append(name)
+    await _hurry(context, vhost, cancelled)
+    keys = {step.revocation_id: key for key, step in steps.items()}
+    revoked = [keys[id_] for id_ in await find_revoked(context, vhost, keys)]
+    remaining = iter(revoked)
+    while part := {key: steps[key] for key in islice(remaining, KEYS_MAX)}:
+        by_run = defaultdict[Queue, list[str]](list)
+        for key in await _find_unstartable(context, vhost, part):
+            by_run[steps[key].run].append(key)
+        for run, ended in by_run.items():
+            with _sparing_other_runs(run):
+                ends = [_revoked_record(run, key) for key in ended]
+                await publish_records(context, vhost, ends, run.name, run.name.partition("/")[0])
+                for key in ended:
+                    del steps[key]
+    return {steps[key].run.name for key in revoked if key in steps}
+
+
+@contextmanager
+def _sparing_other_runs(run: Queue) -> Iterator[None]:
+    """Keep one run's missing leader or malformed history from failing its whole batch."""
+    try:
+        with suppress(OperationError, AmqpError):
+            yield
+    except Exception:
+        log.exception("could not end the revoked steps of the workflow run %r", run.name)
+
+
+async def find_revoked(context: JobContext, vhost: str, ids: Collection[str]) -> list[str]:
+    """Return the revoked ones among these tasks."""
+    store = RevocationStore(context, vhost)
+    revoked: list[str] = []
+    remaining = iter(ids)
+    while part := list(islice(remaining, KEYS_MAX)):
+        revoked += await store.look_up(part)
+    return revoked
+
+
+def _open_task_steps(run: Queue, history: History) -> Iterator[tuple[str, _Step]]:
+    if history.start is None or history.end_record is not None:
+        return
+    acks_late = {one.step_id: one.acks_late for one in history.events if isinstance(one, StepSent)}
+    for step_id, step in history.steps.items():
+        is_open = step_id not in history.results and step_id not in history.closed_steps
+        if step.step_kind == "task" and is_open:
+            is_terminated = history.terminating_cancel is not None
+            may_end = acks_late.get(step_id) or is_terminated
+            key = history.step_key(step_id)
+            yield key, _Step(run, may_end, is_terminated, history.keys.revocation_id(key))
+
+
+async def _hurry(context: JobContext, vhost: str, runs: list[str]) -> None:
+    by_workflow = defaultdict[str, list[str]](list)
+    for run in runs:
+        by_workflow[run.partition("/")[0]].append(run)
+    for name, its_runs in by_workflow.items():
+        if (wakeups := context.catalog.model.queue(vhost, name)) is not None:
+            with suppress(OperationError):  # Its leader also finds them by itself.
+                await call_queue_leader(context, wakeups, hurry_local_runs, runs=its_runs)
+
+
+async def _find_unstartable(context: JobContext, vhost: str, steps: dict[str, _Step]) -> set[str]:
+    """Return the revoked tasks that aren't running, and that no worker can start any more."""
+    found = await find_calls(context, vhost, steps, "find")
+    if not (keys := await _find_idle(context, steps, found)):
+        return set()
+    # A revocation may be stored, but not yet announced.
+    store = RevocationStore(context, vhost)
+    start = await store.end_of_announcements()
+    await store.announce(keys, stamps={}, signal="")
+    keys.difference_update(await find_unconfirmed(context, vhost, keys, found, start))
+    if not keys <= found.queues.keys():  # It may just have replaced itself with a chain.
+        await trio.sleep(FRESH_S)
+    confirmed = {key: steps[key] for key in keys}
+    found = await find_calls(context, vhost, confirmed, "find")
+    return await _find_idle(context, confirmed, found)
+
+
+async def _find_idle(context: JobContext, steps: dict[str, _Step], found: FoundCalls) -> set[str]:
+    """Return the tasks that no worker had during a search."""
+    if not found.is_complete:
+        return set()
+    absent = [key for key in steps if key not in found.queues and steps[key].ends_without_message]
+    counts = Counter(found.waiting_ids)
+    waiting = {key for key in steps.keys() & counts if counts[key] == len(found.queues[key])}
+    waiting -= {
+        key for key in waiting.intersection(found.returned_ids) if not steps[key].is_terminated
+    }
+    return (waiting - leased_tasks(context)) | await missing_tasks(context, absent)
+
+
+def _revoked_record(run: Queue, key: str) -> Record:
+    """Return the record that a worker writes when it discards a step's task."""
+    _, body = revoked_message(key)
+    return StepFailed(
+        key, run=run.name, is_cancelled=True, request_id=key, content_type=_JSON, body=body
+    )

@@ -1,0 +1,59 @@
+"""Checks the permissions of the current request's user."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Literal
+
+from leveret.broker.access import AccessRight as Permission
+from leveret.broker.access import ResourceRefused
+from leveret.broker.announcements.event_exchange import EVENT_EXCHANGE, EVENT_EXCHANGES
+from leveret.broker.outside_users import settle
+from leveret.task_protocol.names import REVOCATION_STREAM
+
+from .context import CoreContext
+from .table import SUPERUSER, current_principal
+
+
+async def may_use_queue(context: CoreContext, vhost: str, queue: str, right: Permission) -> bool:
+    """Return whether the user of the current request has a permission on a queue."""
+    return await may_use(context, vhost, "queue", queue, right)
+
+
+async def may_use(
+    context: CoreContext,
+    vhost: str,
+    kind: Literal["queue", "exchange"],
+    name: str,
+    right: Permission,
+) -> bool:
+    """Return whether the user of the current request has a permission on a queue or exchange."""
+    if (principal := current_principal.get()) is SUPERUSER:
+        return True
+    user = principal.subject
+    try:
+        await settle(user, partial(context.access.check_resource, user, vhost, kind, name, right))
+    except ResourceRefused:
+        return False
+    return True
+
+
+async def may_revoke(context: CoreContext, vhost: str) -> bool:
+    """Return whether the user of the current request may revoke calls."""
+    may_call = await may_use(context, vhost, "exchange", "amq.default", "write")
+    return may_call and await may_use_queue(context, vhost, REVOCATION_STREAM, "configure")
+
+
+async def may_read_topic(context: CoreContext, vhost: str, exchange: str, key: str) -> bool:
+    """Return whether topic permissions let the user of the current request read a routing key."""
+    known = context.catalog.model.exchange(vhost, exchange)
+    principal = current_principal.get()
+    if principal is SUPERUSER or (known and known.type != "topic"):
+        return True
+    user = principal.subject
+    name = EVENT_EXCHANGE if exchange in EVENT_EXCHANGES else exchange
+    try:
+        await settle(user, partial(context.access.check_topic, user, vhost, name, key, "read"))
+    except ResourceRefused:
+        return False
+    return True
