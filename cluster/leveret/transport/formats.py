@@ -74,6 +74,8 @@ class Format:
     RUN_PLACES: Final = 12  # which the catalog's leader grants to workflow runs with limits
     TASK_CONSUMERS: Final = 12  # which get only the calls of one task
 
+    TRASH: Final = 13  # which keeps dropped messages until their calls have ended
+
 
 @dataclass(frozen=True, slots=True)
 class FormatVersions:

@@ -11,6 +11,7 @@ from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.admission import Intake, MessageKind
 from leveret.broker.queues.replicated.balance import ACKNOWLEDGED, REPLACED
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
+from leveret.broker.queues.replicated.trash import trash_uid
 from tests.support.round_trips import draw
 
 MESSAGE = b"\0\0\0\1m"
@@ -48,6 +49,8 @@ def history(seed: int, newest_format: int) -> Iterator[commands.QueueCommand]:
         uids = [QUEUE, QUEUE, QUEUE, OTHER_QUEUE]
         if kind in FOR_STREAMS:
             uids = [STREAM]
+        elif kind is commands.EmptyTrash:
+            uids = list(map(trash_uid, uids))
         elif kind in FOR_BOTH:
             uids.append(STREAM)
         command = draw(rng, kind, _choices(rng, rng.choice(uids)))
@@ -85,6 +88,7 @@ def _choices(rng: Random, uid: int) -> dict[str, list[object]]:
         "SetShared.term": [0, 0, 99],
         "MarkPurged.term": [0, 0, 99],
         "UnmarkPurged.term": [0, 0, 99],
+        "MoveToTrash.token": [0, 0, 1],
         "MarkPurged.bounds": [(1, first + 4)],
         "UnmarkPurged.bounds": [(1, first + 4)],
         "added": [[(1, (1,)), (2, (2,))]],

@@ -13,6 +13,7 @@ from leveret.broker.queues.replicated.chunks import StoredChunk
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState, Range
+from leveret.broker.queues.replicated.trash import is_trash
 from leveret.catalog.model import CatalogModel
 from leveret.consensus.entries import view_payload
 
@@ -63,10 +64,11 @@ def find_lost_messages(
     """
     for uid, state in machine.queues.items():
         queue = model.queue_by_uid(uid)
-        if queue is None or not set(entries).intersection(state.live_entries()):
+        if not (queue or is_trash(uid)) or not set(entries).intersection(state.live_entries()):
             continue
+        vhost, name = (queue.vhost, queue.name) if queue else (state.vhost, "(removed already)")
         numbers, previews = _messages_in_entries(state, entries, read)
-        yield LostMessages(queue.vhost, queue.name, uid, len(numbers), to_ranges(numbers), previews)
+        yield LostMessages(vhost, name, uid, len(numbers), to_ranges(numbers), previews)
 
 
 def _messages_in_entries(

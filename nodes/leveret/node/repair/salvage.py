@@ -24,6 +24,7 @@ from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated import machine as shard
 from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.live_parts import rescue_parts
+from leveret.broker.queues.replicated.trash import source_uid
 from leveret.catalog import CatalogMachine
 from leveret.catalog.model import Queue
 from leveret.consensus import NEWEST_FORMAT, BadEntry, Configuration
@@ -286,7 +287,7 @@ class Salvage:
             losses.messages.append(one)
             damaged = encode_removal("damaged")
             machine.queues[one.uid].settle(one.ranges, damaged)
-        orphans = [uid for uid in machine.queues if uid >= model.next_queue_uid]
+        orphans = [uid for uid in machine.queues if source_uid(uid) >= model.next_queue_uid]
         if count := sum(machine.queues[uid].live_count for uid in orphans):
             losses.notes.append(f"{count} messages are lost, because their queues are unknown.")
         if replay.gap_after_ms is not None:

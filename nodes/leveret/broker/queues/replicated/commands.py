@@ -236,6 +236,24 @@ class Purge(ChangeRanges, tag=49):
     removal_code: int = 0
 
 
+@_declare(Format.TRASH, Waits.ALL_DELIVERIES)
+class MoveToTrash(ChangeRanges, tag=90):
+    """Remove messages, and keep them in the queue's trash (see `trash`).
+
+    With a `token`, check it and reply as `Cancel` does. Otherwise, count and reply as `Purge` does.
+    """
+
+    vhost: str
+    removal_code: int
+    purge_id: str = ""
+    token: int = 0
+
+
+@_declare(Format.TRASH, Waits.NOTHING)
+class EmptyTrash(ChangeRanges, tag=91):
+    """Remove messages from the trash `uid`, and then the trash itself if it has no others."""
+
+
 @_declare(1, Waits.ALL_DELIVERIES)
 class CountRequeue(ChangeRanges, tag=7):
     """Count a requeue of messages, and delay each by `min_ms` per requeue, up to `max_ms`."""
@@ -668,6 +686,15 @@ def settle(uid: int, ranges: Iterable[Range], purge_id: str = "", removal_code: 
     if purge_id:
         return Purge(uid, bounds, purge_id, removal_code).encode()
     return Settle(uid, bounds, removal_code).encode()
+
+
+def drop(
+    uid: int, ranges: Iterable[Range], removal_code: int, trash_vhost: str, purge_id: str = ""
+) -> bytes:
+    """Like `settle`. With `trash_vhost`, the queue's virtual host, the messages go to the trash."""
+    if trash_vhost:
+        return MoveToTrash(uid, to_bounds(ranges), trash_vhost, removal_code, purge_id).encode()
+    return settle(uid, ranges, purge_id, removal_code)
 
 
 def count_requeue(

@@ -44,6 +44,7 @@ from .snapshot import SNAPSHOT_VERSION, SnapshotWriter
 from .speculation import Speculation
 from .state import ProvisionalDeadline, QueueState, Range, RetryState
 from .stream_state import GroupMember, store_reference
+from .trash import is_trash, trash_uid
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -176,6 +177,8 @@ class ShardMachine:
         self.streams_with_groups: set[int] = set()
         """The uids of the streams that have consumer groups. This index isn't part of the
         snapshot."""
+        self.trashes: set[int] = set()
+        """The uids of the trashes among `queues`. This index isn't part of the snapshot."""
         self._effects: list[Effect] = []
         self._move_count = 0
         self._snapshot_writers: list[SnapshotWriter] = []
@@ -381,6 +384,41 @@ class ShardMachine:
         removed = self._remove(queue, from_bounds(command.bounds), command.removal_code)
         _count_for_purge(queue, command.purge_id, sum(high - low + 1 for low, high in removed))
         return queue.purge_count(command.purge_id)
+
+    def _move_to_trash(
+        self, queue: QueueState, _: _Origin, command: commands.MoveToTrash
+    ) -> object:
+        if command.token not in (0, queue.fencing_token):
+            return STALE
+        trash = self.queues.get(trash_uid(queue.uid))
+        if trash is None:
+            trash = QueueState(trash_uid(queue.uid))
+            # A late `EmptyTrash` for an earlier trash must not hit this one's messages.
+            trash.next_sequence = queue.next_sequence - queue.live_count
+        trash.vhost = command.vhost
+        ranges = from_bounds(command.bounds)
+        count = -trash.live_count
+        for low, high in ranges:
+            trash.append_from(queue, low, high)
+        count += trash.live_count
+        self._remove(queue, ranges, command.removal_code)
+        if count:
+            self.queues[trash.uid] = trash
+            self.trashes.add(trash.uid)
+        if command.token:
+            return "done", count
+        if command.purge_id:
+            _count_for_purge(queue, command.purge_id, count)
+        return queue.purge_count(command.purge_id)
+
+    def _empty_trash(self, trash: QueueState, _: _Origin, command: commands.EmptyTrash) -> object:
+        if trash.uid not in self.trashes:
+            return INVALID
+        trash.settle(from_bounds(command.bounds), 0)
+        if not trash.live_count:
+            del self.queues[trash.uid]
+            self.trashes.remove(trash.uid)
+        return OK
 
     def _remove(self, queue: QueueState, ranges: Iterable[Range], removal_code: int) -> list[Range]:
         removed = queue.settle(ranges, removal_code)
@@ -695,6 +733,8 @@ class ShardMachine:
             _handle(commands.Settle, _settle),
             _handle(commands.SettleAndReport, _settle_and_report),
             _handle(commands.Purge, _purge),
+            _handle(commands.MoveToTrash, _move_to_trash),
+            _handle(commands.EmptyTrash, _empty_trash),
             _handle(commands.CountRequeue, _count_requeue),
             _handle(commands.Retry, _retry),
             _handle(commands.OrdinaryRetry, _ordinary_retry),
@@ -770,10 +810,15 @@ class ShardMachine:
         """
         queues = self.queues
         move_count = self._move_count
-        for queue in list(queues.values()):
+        for queue in self._list_trashes_last():
             yield from live_parts(queue)
             if queues is not self.queues or move_count != self._move_count:
                 raise StateChanged
+
+    def _list_trashes_last(self) -> Iterator[QueueState]:
+        """Yield all queues. A message that goes into a trash meanwhile isn't missed."""
+        yield from [queue for queue in self.queues.values() if not is_trash(queue.uid)]
+        yield from [self.queues[uid] for uid in sorted(self.trashes)]
 
     def snapshot(self) -> bytes:
         """Return the whole state; equal states give equal bytes."""
@@ -802,7 +847,11 @@ class ShardMachine:
 
     def _save_before_change(self, head: Sequence[Any]) -> None:
         """Let the snapshots in progress encode the queues that a command may change."""
-        uids = (head[1], head[4]) if head[0] == commands.Move.op_code else (head[1],)
+        uids = [head[1]]
+        if head[0] == commands.Move.op_code:
+            uids.append(head[4])
+        elif head[0] == commands.MoveToTrash.op_code:
+            uids.append(trash_uid(head[1]))
         for writer in self._snapshot_writers:
             for uid in uids:
                 writer.save_queue(uid)
@@ -836,6 +885,8 @@ class ShardMachine:
             new.queues[queue.uid] = queue
             if queue.stream and queue.stream.groups:
                 new.streams_with_groups.add(queue.uid)
+            if is_trash(queue.uid):
+                new.trashes.add(queue.uid)
             yield
         if has_deleted:
             for vhost, totals in reader.unpack():
@@ -847,6 +898,7 @@ class ShardMachine:
             self._tombstone_heap = new._tombstone_heap
             self.queues = new.queues
             self.streams_with_groups = new.streams_with_groups
+            self.trashes = new.trashes
             self._effects = []
 
         return restore

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgpack
 
+from .trash import is_trash
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -21,8 +23,9 @@ if TYPE_CHECKING:
     from .balance import Totals
     from .state import QueueState
 
-SNAPSHOT_VERSION: Final = 13
+SNAPSHOT_VERSION: Final = 14
 """Snapshots of lower versions only lack some fields, so they have the same reader."""
+VERSION_WITHOUT_TRASH: Final = 13
 ENTRIES_PER_BUCKET: Final = 512
 """Live entries are sorted in buckets of this many consecutive indexes, one bucket in each step."""
 
@@ -77,9 +80,10 @@ class SnapshotWriter:
             parts.append(after)
         if self._deleted:
             parts.append(packer.pack(self._deleted))
+        has_trash = self._uids and is_trash(self._uids[-1])
         head = (
             packer.pack_array_header(4 if self._deleted else 3),
-            packer.pack(SNAPSHOT_VERSION),
+            packer.pack(SNAPSHOT_VERSION if has_trash else VERSION_WITHOUT_TRASH),
             packer.pack(sorted(self._tombstones.items())),
             packer.pack_array_header(len(self._uids)),
         )

@@ -419,6 +419,40 @@ class QueueState:
         self.live_count += total
         return first
 
+    def append_from(self, source: QueueState, low: int, high: int) -> None:
+        """Add another queue's live messages from `low` to `high` (included), without attributes."""
+        position = max(bisect_right(source._block_first_sequences, low) - 1, 0)
+        for block_index in range(position, len(source._blocks)):
+            block = source._blocks[block_index]
+            if block.first_sequence > high:
+                break
+            rows = slice(max(low - block.first_sequence, 0), high - block.first_sequence + 1)
+            columns = [block.entries[rows], block.offsets[rows], block.sizes[rows]]
+            if block.removed_flags is not None and 1 in (flags := block.removed_flags[rows]):
+                is_live = flags.translate(_INVERTED_FLAGS)
+                columns = [array(one.typecode, compress(one, is_live)) for one in columns]
+            if columns[0]:
+                self._append_rows(*columns)
+
+    def _append_rows(self, entries: array[int], offsets: array[int], sizes: array[int]) -> None:
+        block = self._blocks[-1] if self._blocks else None
+        if (
+            block is None
+            or block.live_count + len(sizes) > MESSAGES_PER_BLOCK
+            or block.live_count < len(block.sizes)
+            or block.first_sequence + block.live_count != self.next_sequence
+        ):
+            block = MessageBlock(self.next_sequence)
+            self._blocks.append(block)
+            self._block_first_sequences.append(self.next_sequence)
+        block.entries += entries
+        block.offsets += offsets
+        block.sizes += sizes
+        block.live_count += len(sizes)
+        self.live_count += len(sizes)
+        self.next_sequence += len(sizes)
+        self.size_bytes += sum(sizes)
+
     def skip_lost_sequences(self, term: int) -> None:
         """Before a term's first message, skip the numbers that lost messages may have had."""
         if (speculation := self.speculation) is not None and speculation.term != term:
