@@ -1,6 +1,7 @@
 """Two things with one name are told apart, or the second is refused."""
 
 import textwrap
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from weakref import WeakSet
 
@@ -69,6 +70,46 @@ def test_a_reload_brings_a_new_version(kind):
 def test_a_test_may_define_a_task_again():
     app = App(set_as_current=False)
     assert [1, 2] == [app.task(name="twin")(lambda size=size: size)() for size in (1, 2)]
+
+
+FACTORY = "def {}(size):\n  app.task(name='twin')(lambda: size)\n"
+
+
+@pytest.mark.parametrize("name", ["create_app", "test_connection"])
+def test_a_factory_that_runs_twice_is_told_so_whatever_its_name(name):
+    with pytest.raises(ImproperlyConfigured, match=r"shop\.py:2, whose definition has now run a"):
+        load(App(set_as_current=False), FACTORY.format(name) + f"{name}(1); {name}(2)")
+
+
+def test_an_entry_that_differs_only_in_its_arguments_is_told_so():
+    source = "for n in 1, 2: app.add_periodic_task(5, app.signature('pack', [n]), name='twin')"
+    with pytest.raises(ImproperlyConfigured, match="a second time, with other arguments"):
+        load(App(set_as_current=False), source)
+
+
+def test_a_thread_may_define_a_task_again_only_during_a_test(monkeypatch):
+    app = App(set_as_current=False)
+
+    def define(size):
+        return app.task(name="twin")(lambda: size)()
+
+    with ThreadPoolExecutor(1) as pool:
+        assert [1, 2] == list(pool.map(define, [1, 2]))
+        monkeypatch.delenv("PYTEST_CURRENT_TEST")
+        app = App(set_as_current=False)
+        with pytest.raises(ImproperlyConfigured, match="a second time"):
+            list(pool.map(define, [1, 2]))
+
+
+def test_the_fixture_of_a_unittest_may_define_a_task_again():
+    source = """
+        import unittest
+        class Case(unittest.TestCase):
+            def setUp(self): app.task(name="twin")(lambda: self)
+            def runTest(self): pass
+        assert all(Case().run().wasSuccessful() for _ in range(2))
+    """
+    load(App(set_as_current=False), source)
 
 
 def test_an_added_entry_does_not_hide_a_configured_one():

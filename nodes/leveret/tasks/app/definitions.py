@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 from dataclasses import dataclass
 from types import CodeType, FrameType
-from typing import Self
+from typing import Final, Self
 
 from leveret.tasks.exceptions import ImproperlyConfigured
+
+_TEST_RUNNERS: Final = frozenset({"_pytest.runner", "unittest.case", "unittest.suite"})
+"""The modules that call tests and their fixtures."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -29,14 +33,14 @@ class Definition:
         """Return the definition that the calling code is making."""
         frame: FrameType | None = sys._getframe(1)
         while frame is not None:
-            name = frame.f_code.co_name
-            if name == "<module>":
-                is_launcher = "pytest" in frame.f_code.co_filename
-                return cls(kind, subject, None if is_launcher else frame.f_code, is_in_test=False)
-            if name.startswith("test"):
+            if frame.f_code.co_name == "<module>":
+                return cls(kind, subject, frame.f_code, is_in_test=False)
+            if frame.f_globals.get("__name__") in _TEST_RUNNERS:
                 return cls(kind, subject, None, is_in_test=True)
             frame = frame.f_back
-        return cls(kind, subject, None, is_in_test=False)
+        # This is another thread. The variable alone won't do, because child processes inherit it.
+        is_in_test = "PYTEST_CURRENT_TEST" in os.environ and "_pytest.runner" in sys.modules
+        return cls(kind, subject, None, is_in_test)
 
     def check_replaces(self, first: Definition | None, name: str, remedy: str) -> None:
         """Raise ImproperlyConfigured unless this is the same thing as `first`, or a new version."""
@@ -44,10 +48,17 @@ class Definition:
             return
         if self.kind == first.kind and (self.is_repeat_of(first) or self._is_reload_of(first)):
             return
-        raise ImproperlyConfigured(
-            f"the name {name} belongs to {first._describe()}, so {self._describe()} can't have it "
-            f"too. {remedy}"
-        )
+        earlier = first._describe()
+        if earlier != self._describe():
+            problem = f"so {self._describe()} can't have it too."
+        elif callable(self.subject):
+            problem = (
+                "whose definition has now run a second time, as in a loop or a factory. Define it "
+                "only once, or create the app in the factory too."
+            )
+        else:
+            problem = "which is now added a second time, with other arguments or options."
+        raise ImproperlyConfigured(f"the name {name} belongs to {earlier}, {problem} {remedy}")
 
     def is_repeat_of(self, first: Definition | None) -> bool:
         """Return whether the very same thing is defined again."""
@@ -56,8 +67,8 @@ class Definition:
     def _is_reload_of(self, first: Definition) -> bool:
         if _place(self.subject)[:2] != _place(first.subject)[:2]:
             return False
-        if self.module is None or first.module is None:  # such as in a test's fixture
-            return callable(self.subject)
+        if self.module is None or first.module is None:  # a thread has called a function
+            return False
         is_same_file = _file_of(self.module) == _file_of(first.module)
         return is_same_file and self.module is not first.module
 
