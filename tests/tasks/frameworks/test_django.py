@@ -6,7 +6,8 @@ import json
 import sys
 import threading
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from unittest.mock import Mock
 
@@ -21,6 +22,7 @@ from django.utils import timezone
 
 from leveret import client
 from leveret.client.blocking import connect
+from leveret.client.typed_values import ValidationError
 from leveret.task_protocol import clock
 from leveret.task_protocol.enqueued import shown_name_in
 from leveret.task_protocol.failures import FAILURE_HEADER, failed_queue_name
@@ -92,6 +94,21 @@ async def later(value):
 @task
 def fail():
     raise LookupError("no hare")
+
+
+@dataclass
+class Line:
+    count: int
+
+
+@task(takes_context=True)
+def double(context, line: Line, *, day: date | None = None):
+    return [Line(2 * line.count), day and day.year]
+
+
+@task
+def first_line() -> Line:
+    return {"count": 1}
 
 
 @pytest.fixture
@@ -276,6 +293,19 @@ async def test_a_call_shows_the_arguments_of_its_function(
             kept = await channel.get(failed_queue_name("default"))
 
     assert expected == (kept.headers["argsrepr"], kept.headers["kwargsrepr"])
+
+
+async def test_annotations_convert_djangos_json_data(leveret_worker, database):
+    async with leveret_worker(task_backends["default"].app):
+        doubled = await finished(await in_thread(double.enqueue, {"count": 2}, day="2030-01-02"))
+        first = await finished(await in_thread(first_line.enqueue))
+        misfit = await finished(await in_thread(double.enqueue, {"amount": 2}))
+        with pytest.raises(TypeError, match="Unsupported type"):  # Django's own rule
+            await in_thread(double.enqueue, Line(2))
+
+    assert ([{"count": 2}], [Line(4), 2030]) == (doubled.args, doubled.return_value)
+    assert Line(1) == first.return_value
+    assert [ValidationError] == [one.exception_class for one in misfit.errors]
 
 
 async def test_task_finished_has_the_value_or_the_error(leveret_worker, database):

@@ -13,7 +13,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from datetime import datetime
-from functools import cache
+from functools import cache, lru_cache, partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -25,6 +25,7 @@ from django.utils.module_loading import import_string
 from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT, SUBPRIORITY_HEADER
 from leveret.client import ClientError
 from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.calls import truncated_repr
 from leveret.task_protocol.enqueued import (
     DJANGO_RUNNER,
@@ -39,6 +40,7 @@ from leveret.tasks import states
 from leveret.tasks.app import App, shared_task
 from leveret.tasks.app.loader import find_app
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
+from leveret.tasks.execution.validation import CACHED_CONVERTERS_MAX, TypeConverter
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.sending.signature import Signature
@@ -69,7 +71,7 @@ except ImportError:
     from django_tasks.base import TaskError
     from django_tasks.exceptions import TaskResultDoesNotExist
     from django_tasks.signals import task_enqueued, task_finished, task_started
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 log = logging.getLogger("leveret.tasks")
 
@@ -282,7 +284,8 @@ class LeveretBackend(BaseTaskBackend):
             worker_ids=[report.extended.get("worker") or "worker" for _, report in starts],
         )
         if meta.status == states.SUCCESS:
-            object.__setattr__(result, "_return_value", meta.result)
+            value = _converter(task.func, takes_context=task.takes_context).result(meta.result)
+            object.__setattr__(result, "_return_value", value)
         return result
 
 
@@ -318,6 +321,7 @@ def run_django_task(self: Any, path: str, args: Sequence[Any], kwargs: Mapping[s
 
     try:
         context = [TaskContext(task_result=result)] if task.takes_context else []
+        args, kwargs = _convert_arguments(task, args, kwargs)
         value = task.call(*context, *args, **kwargs)
     except BaseException as error:
         class_path = f"{type(error).__module__}.{type(error).__qualname__}"
@@ -328,6 +332,23 @@ def run_django_task(self: Any, path: str, args: Sequence[Any], kwargs: Mapping[s
     object.__setattr__(result, "_return_value", value)
     finish(TaskResultStatus.SUCCESSFUL)
     return value
+
+
+@lru_cache(CACHED_CONVERTERS_MAX)
+def _converter(function: Callable[..., Any], *, takes_context: bool) -> TypeConverter:
+    return TypeConverter(partial(function, None) if takes_context else function, from_json=True)
+
+
+def _convert_arguments(
+    task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return the arguments as their annotated classes. Django's `enqueue` takes only JSON data."""
+    try:
+        return _converter(task.func, takes_context=task.takes_context).arguments(args, kwargs)
+    except ValidationError:
+        if hasattr(task.func, "__wrapped__"):  # a decorator may turn an ID into the object
+            return args, kwargs
+        raise
 
 
 def _pending_state(id_: str, call: Signature, headers: Mapping[str, Any]) -> TaskMeta:
