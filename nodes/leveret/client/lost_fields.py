@@ -5,7 +5,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from .type_tags import Tag, ValueChanged, fields_of
+from .class_fields import fields_of
+from .type_tags import Tag, ValueChanged
 from .typed_values import ValidationError, convert, may_use_new_form, to_plain
 
 

@@ -14,6 +14,7 @@ from enum import Enum, Flag
 from types import UnionType
 from typing import Any, TypeVar, Union, get_args, get_origin
 
+from .class_fields import fields_of
 from .class_tags import CLASS, ENUM, has_mark, missing_class_error, path_in, path_of, sent_class
 from .lost_fields import refuse_lost_fields
 from .tagging import describe
@@ -28,7 +29,6 @@ from .type_tags import (
     ValueChanged,
     changed_error,
     class_name,
-    fields_of,
     short_name,
     tags_in,
 )

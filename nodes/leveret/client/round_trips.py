@@ -16,6 +16,7 @@ from inspect import getattr_static, isfunction, ismemberdescriptor, ismethod
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
+from .class_fields import fields_of
 from .class_tags import CLASS, marked, path_of
 from .restoring import Restorer
 from .shared_tags import compact_tag
@@ -25,7 +26,6 @@ from .type_tags import (
     PLAIN_TYPES,
     Tag,
     changed_error,
-    fields_of,
     tags_in,
     write_header,
 )

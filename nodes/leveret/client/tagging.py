@@ -14,6 +14,7 @@ from datetime import datetime, time, timedelta
 from enum import Enum
 from typing import Any, Final
 
+from .class_fields import fields_of
 from .class_tags import CLASS, ENUM, class_tag, marked
 from .type_tags import (
     PLAIN_TYPES,
@@ -23,7 +24,6 @@ from .type_tags import (
     Tagged,
     ValueChanged,
     container_tag,
-    fields_of,
     has_typed_parts,
     tag_with_parts,
 )

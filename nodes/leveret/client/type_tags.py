@@ -7,21 +7,20 @@ fields were unset. `tagging.py` finds them, and `restoring.py` reads them.
 # ruff: noqa: ANN401 - values of any type
 from __future__ import annotations
 
-import dataclasses
 import json
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import cache, lru_cache
+from functools import cache
 from marshal import dumps as marshal_dumps
 from types import NoneType
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from .typed_values import ValidationError, is_pydantic_class
+from .typed_values import ValidationError
 
 TYPES_HEADER: Final = "x-leveret-types"
 EXACT_MARK: Final = " "
@@ -217,50 +216,6 @@ def _tag_decoder() -> Callable[[bytes], Tag]:
 
 
 # Classes
-
-
-class _Field(NamedTuple):
-    """A field's keys in plain data, as its class writes and reads them."""
-
-    written_as: str
-    read_as: str
-    has_constant_default: bool = False
-    default: object = None
-    is_excluded: bool = False
-
-    def is_default(self, data: object) -> bool:
-        """Return whether an unset field still has its default. A list, for example, may grow."""
-        is_unchanged = isinstance(self.default, Hashable) or data == self.default
-        return self.has_constant_default and is_unchanged
-
-
-@lru_cache(maxsize=1024)
-def fields_of(kind: type) -> dict[str, _Field] | None:
-    """Return the fields of a model, a struct or a dataclass by name. None for other classes."""
-    if is_pydantic_class(kind):
-        config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
-        infos = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
-        return {
-            name: _Field(
-                info.serialization_alias or name,
-                _validation_key(name, info) if config.get("validate_by_alias", True) else name,
-                not info.is_required() and info.default_factory is None,
-                info.default,
-                bool(info.exclude or getattr(info, "exclude_if", None)),
-            )
-            for name, info in infos.items()
-        }
-    if (names := getattr(kind, "__struct_fields__", None)) is not None:
-        keys = kind.__struct_encode_fields__  # type: ignore[attr-defined]
-        return {name: _Field(key, key) for name, key in zip(names, keys, strict=True)}
-    if dataclasses.is_dataclass(kind):
-        return {field.name: _Field(field.name, field.name) for field in dataclasses.fields(kind)}
-    return None
-
-
-def _validation_key(name: str, info: Any) -> str:
-    aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
-    return next((one for one in aliases if isinstance(one, str)), name)
 
 
 def class_name(kind: type) -> str:

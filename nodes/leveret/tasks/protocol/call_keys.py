@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from leveret.client.type_tags import fields_of
+from leveret.client.class_fields import fields_of
 from leveret.task_protocol.keys import key_data
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.support.introspection import signature_of

@@ -4,6 +4,8 @@ The formats are Celery's: JSON, MessagePack, YAML and pickle, each identified by
 In JSON, unsupported types are encoded as `{"__type__": …, "__value__": …}`, and models
 become plain data. A body whose content type isn't accepted is never decoded, because unpickling can
 run code.
+
+The client's JSON and MessagePack are other formats: they write a time as text, for any reader.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from uuid import UUID
 
 import msgpack
 
-from leveret.client import Properties
+from leveret.client import RAW, Properties
 from leveret.client.round_trips import checked_tag, header_for
 from leveret.client.tagging import Tagger
 from leveret.client.type_tags import EXACT_MARK, SCALARS, TYPES_HEADER, ValueChanged, read_header
@@ -253,12 +255,6 @@ def _text_encode(value: object) -> bytes:
     raise TypeError(f"the serializer 'text' accepts only text, not {type(value).__name__}")
 
 
-def _raw_encode(value: object) -> bytes:
-    if isinstance(value, bytes | bytearray | memoryview):
-        return bytes(value)
-    raise TypeError(f"the serializer 'raw' accepts only bytes, not {type(value).__name__}")
-
-
 _SERIALIZERS: Final[dict[str, Serializer]] = {}
 _SERIALIZERS_BY_CONTENT_TYPE: Final[dict[str, Serializer]] = {}
 register_hooks: Final[list[Callable[[Serializer], None]]] = []
@@ -321,7 +317,7 @@ for _known in (
         _pickle_decode,
     ),
     Serializer("text", "text/plain", "utf-8", _text_encode, lambda body: body.decode()),
-    Serializer("raw", "application/data", "binary", _raw_encode, bytes),
+    Serializer("raw", "application/data", "binary", RAW.encode, bytes),
 ):
     register(_known)
 

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from enum import Enum
 from typing import Any
 
-from leveret.client.type_tags import fields_of
+from leveret.client.class_fields import fields_of
 from leveret.client.zone_tags import zone_name
 from leveret.tasks.protocol.call_keys import key_from
 

@@ -19,13 +19,14 @@ from types import CellType, CodeType, FunctionType
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
+from leveret.client.class_fields import declared_fields
 from leveret.client.tagging import FROZEN_DICT
 from leveret.tasks.execution.validation import convert_arguments
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support.introspection import signature_of
 from leveret.tasks.support.stored import recorded_module
 
-from .fields import field_defaults, field_names
+from .fields import field_defaults
 from .value_types import content_reader
 
 _ATOMS: Final = frozenset({str, int, float, bool, type(None)})
@@ -318,7 +319,7 @@ class _DataReader:
 
     def _read_fields(self, value: Any) -> dict[str, object]:
         kind: Any = type(value)
-        names = sorted(field_names(kind))
+        names = sorted(declared_fields(kind))
         self.has_seen_fields |= bool(names)
         fields = {name: self.read(getattr(value, name, None)) for name in names}
         if self.omits_defaults:

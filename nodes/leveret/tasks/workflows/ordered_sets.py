@@ -11,8 +11,9 @@ from copy import deepcopy
 from enum import Enum
 from typing import Any, Final
 
+from leveret.client.class_fields import fields_of
 from leveret.client.tagging import FROZEN_DICT
-from leveret.client.type_tags import PLAIN_TYPES, fields_of
+from leveret.client.type_tags import PLAIN_TYPES
 from leveret.client.typed_values import may_use_new_form
 
 from .calls import data_text
