@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from enum import Enum
 from functools import lru_cache
 from typing import Any, Final
 
 from .imported_classes import class_path, find_class
-from .type_tags import Tag, ValueChanged, class_name
-from .typed_values import annotations_of, classes_in, is_typed_class
+from .type_tags import PLAIN_TYPES, Tag, ValueChanged, class_name
+from .typed_values import annotations_of, classes_in, is_pydantic_class, is_typed_class
 
 ENUM: Final = "enum:"
 """Marks a member that doesn't equal its value, so that every release builds it."""
@@ -17,6 +18,8 @@ CLASS: Final = "class:"
 """Marks a value that needs no annotation, nor do its parts. Stored values may lack this mark."""
 _PLACE: Final = "found at:"
 _PREFIXES: Final = (ENUM, CLASS, _PLACE)
+_ARGUMENT: Final = "argument:"
+"""Precedes the path of `Line` in the tag of pydantic's `Page[Line]`."""
 _LOCALS: Final = "<locals>."
 
 
@@ -27,6 +30,9 @@ def class_tag(kind: type) -> Tag:
     bases = [class_name(one) for one in parents if is_typed_class(one)]
     if path_of(kind) != class_name(kind):
         bases.insert(0, _PLACE + path_of(kind))
+    arguments = getattr(kind, "__pydantic_generic_metadata__", {}).get("args", ())
+    if all(isinstance(one, type) for one in arguments):
+        bases += (_ARGUMENT + path_of(one) for one in arguments)
     return Tag(class_name(kind), bases=tuple(bases))
 
 
@@ -69,8 +75,28 @@ def sent_class(tag: Tag) -> type | None:
         return None
     if name == generic_name:
         return kind
+    if (variant := _parametrized(kind, tag)) is not None:
+        return variant
     variants = [one for one in list[type](type.__subclasses__(kind)) if one.__qualname__ == name]
     return variants[0] if len(variants) == 1 else kind
+
+
+def _parametrized(generic: Any, tag: Tag) -> type | None:  # noqa: ANN401
+    """Return `Page[Line]` for `Page`, if the program has `Line`. It needn't have combined them."""
+    paths = [one.removeprefix(_ARGUMENT) for one in tag.bases if one.startswith(_ARGUMENT)]
+    arguments = tuple(find_class(*path.partition(":")[::2]) for path in paths)
+    if not (arguments and is_pydantic_class(generic) and all(map(_only_holds_data, arguments))):
+        return None
+    with suppress(TypeError):  # its parameters have changed
+        variant: type = generic[arguments]
+        return variant
+    return None
+
+
+def _only_holds_data(kind: type | None) -> bool:
+    if kind is None:
+        return False
+    return kind in PLAIN_TYPES or (is_typed_class(kind) and not _reads_outside(kind))
 
 
 def missing_class_error(tag: Tag) -> ValueChanged:
