@@ -13,7 +13,7 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, time, timedelta
 from enum import Enum
 from itertools import takewhile
 from pathlib import Path, PurePath
@@ -23,6 +23,8 @@ from typing import Any, Final, cast
 import msgspec
 
 from leveret.client.imported_classes import find_class, find_subclass
+from leveret.client.type_tags import Tag, ValueChanged
+from leveret.client.zone_tags import with_zone, zone_tag
 from leveret.tasks.support import public_data
 from leveret.tasks.support.public_data import DEPTH_MAX, peek, safe_text
 from leveret.tasks.support.stored import current_module
@@ -46,6 +48,8 @@ from .serialization import from_json, json_default
 STATE_KEY: Final = "exc_state"
 """The entry of a serialized exception that holds its state, as JSON text."""
 UNCUT_LENGTH_MAX: Final = 200
+_ZONES: Final = "<zones>"
+"""A zone is stored like an enum of this module. Release 2.0 lacks it, and keeps the offset."""
 _ADDRESS_PATTERN: Final = re.compile(r" at 0x\w+")
 _COLLECTIONS: Final[dict[str, type]] = {one.__name__: one for one in (list, tuple, set, frozenset)}
 
@@ -123,6 +127,8 @@ def _changes_in_json(value: Any, depth: int) -> bool:
         value = list(value.values())
     if type(value) is list:
         return depth > 0 and any(_changes_in_json(item, depth - 1) for item in value)
+    if issubclass(type(value), datetime | time):
+        return zone_tag(value) is not None
     return issubclass(type(value), Enum) or not public_data.is_scalar(value)
 
 
@@ -284,6 +290,8 @@ def _pack_scalar(value: object, depth: int, budget: _Budget) -> object:
         return repr(value)
     if public_data.is_lazy_text(value):
         return budget.cut(str(value))
+    if isinstance(value, datetime | time) and (tag := zone_tag(value)):
+        return ["enum", [_ZONES, ",".join(tag.bases)], value]
     if isinstance(value, timedelta):
         return ["timedelta", value.days, value.seconds, value.microseconds]
     return ["path", str(value)] if isinstance(value, PurePath) else value
@@ -404,6 +412,10 @@ def _unpack(packed: Any) -> Any:
             return _unpack_error(state)
         case ["dict", *items]:
             return {_unpack(key): _unpack(one) for key, one in items}
+        case ["enum", [module, zone], value] if module == _ZONES:
+            with suppress(ValueChanged):  # an unknown zone mustn't hide the exception
+                value = with_zone(value, Tag("", bases=tuple(zone.split(","))))
+            return value
         case ["enum", [module, qualname], value]:
             kind = _find_class(module, qualname, base=Enum)
             return _unpack(value) if kind is None else kind(_unpack(value))
