@@ -63,7 +63,6 @@ def test_shared_limits_come_from_a_class_or_an_annotation(app):
     [{"unique_until": "start"}, {"limit_by": "hare", "limits": [Limit("api", at_most=1)]}],
     ids=["unique_until", "limit_by"],
 )
-def test_an_option_that_needs_another_one_is_reported(app, caplog, options):
-    app.task(name="idle", **options)(lambda hare: None)
-
-    assert [True] == [repr(next(iter(options))) in text for text in caplog.messages]
+def test_an_option_that_needs_another_one_is_refused(app, options):
+    with pytest.raises(TypeError, match=repr(next(iter(options)))):
+        app.task(name="idle", **options)(lambda hare: None)

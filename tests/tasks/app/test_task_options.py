@@ -1,10 +1,10 @@
-"""The table of task options, and its warnings."""
+"""The table of task options, and the options that it refuses."""
 
 import inspect
 
 import pytest
 
-from leveret.tasks import Task
+from leveret.tasks import Task, shared_task
 from leveret.tasks.config import dialects, task_options
 from leveret.tasks.config.settings import SETTINGS
 from leveret.tasks.config.task_options import TASK_OPTIONS, resolve_option
@@ -35,6 +35,10 @@ def test_the_table_has_all_options_of_a_task_and_only_real_settings():
 @pytest.mark.parametrize(
     ("option", "value", "advice"),
     [
+        ("countdown", 5, "belongs to a call"),
+        ("skip_if_open", True, "belongs to a call"),
+        ("retry_policy", {"max_retries": 1}, "set task_publish_timeout"),
+        ("unique_until", "start", "needs 'unique'"),
         ("uniqe", True, "did you mean 'unique'"),
         ("order_by", "id", "did you mean 'ordered_by'"),
         ("retries", 3, "did you mean 'max_retries'"),
@@ -46,7 +50,15 @@ def test_the_table_has_all_options_of_a_task_and_only_real_settings():
         ("pool", "process", "should be 'threads' or 'processes'"),
     ],
 )
-def test_a_mistaken_option_warns_and_is_still_set(app, caplog, option, value, advice):
+def test_a_mistaken_option_is_refused_and_celery_mode_warns(
+    app, caplog, monkeypatch, option, value, advice
+):
+    for decorator in app.task, shared_task:
+        with pytest.raises(TypeError, match=advice):
+            decorator(**{option: value})(feed)
+    assert f"{__name__}.feed" not in app.tasks
+
+    monkeypatch.setattr(dialects, "current", dialects.CELERY)
     task = app.task(**{option: value})(feed)
 
     [warning] = caplog.messages
@@ -57,18 +69,20 @@ def test_a_mistaken_option_warns_and_is_still_set(app, caplog, option, value, ad
 def test_custom_options_cause_no_warning(app, caplog):
     class Timed(Task):
         timeout = None
+        countdown: int
 
-    app.task(base=Timed, timeout=3, team="hares", once={}, lazy=False, max_retries=None)(feed)
+    app.task(
+        base=Timed, timeout=3, countdown=5, team="hares", once={}, lazy=False, max_retries=None
+    )(feed)
 
     assert [] == caplog.messages
 
 
-def test_a_misspelt_annotation_warns(app, caplog):
+def test_a_misspelt_annotation_is_refused(app):
     app.conf.task_annotations = {"feed": {"ratelimit": "1/s"}}
 
-    app.task(name="feed")(feed)
-
-    assert "did you mean 'rate_limit'" in caplog.text
+    with pytest.raises(TypeError, match="did you mean 'rate_limit'"):
+        app.task(name="feed")(feed)
 
 
 def test_a_late_setting_applies_unless_the_task_has_a_value(app):
@@ -80,10 +94,9 @@ def test_a_late_setting_applies_unless_the_task_has_a_value(app):
     assert [False, True, 5] == [resolve_option(task, name, app.conf) for name in names]
 
 
-def test_options_next_to_the_function_warn(app, caplog):
-    app.task(feed, queue="slow")
-
-    assert "Write app.task(queue=...)(feed)" in caplog.text
+def test_options_next_to_the_function_are_refused(app):
+    with pytest.raises(TypeError, match=r"Write app.task\(queue=...\)\(feed\)"):
+        app.task(feed, queue="slow")
 
 
 def test_options_passed_with_the_function_apply_when_running_as_celery(app, monkeypatch):

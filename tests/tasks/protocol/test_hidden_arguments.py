@@ -59,7 +59,7 @@ async def test_no_argument_is_readable(
     keys = [{"unique": ["card"]}, {"ordered_by": "card"}, {"fair_by": "card"}]
     keys.append({"limit_by": "card", "at_most": 1})
     tasks = [
-        app.task(charge, name=f"charge{at}", shared=False, **key) for at, key in enumerate(keys)
+        app.task(name=f"charge{at}", shared=False, **key)(charge) for at, key in enumerate(keys)
     ]
 
     @app.task(name="decline", shared=False, bind=True, max_retries=1)

@@ -39,7 +39,7 @@ from leveret.tasks.config import dialects
 from leveret.tasks.config.annotations import find_annotations
 from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
 from leveret.tasks.config.limits import Limit, read_shared_limits
-from leveret.tasks.config.task_options import warn_about_dropped_options, warn_about_options
+from leveret.tasks.config.task_options import check_options, refuse_options_beside_function
 from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import Control
 from leveret.tasks.exceptions import ImproperlyConfigured, NotRegistered
@@ -740,7 +740,7 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
         if function is None:
             return partial(self._add_task, options=options)
         if not dialects.current.applies_function_options:
-            warn_about_dropped_options(function.__name__, options)
+            refuse_options_beside_function(function.__name__, options)
             return self._add_task(function, options={})
         if "name" in options:
             former = self.gen_task_name(function.__name__, function.__module__)
@@ -867,6 +867,7 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
         }
         is_shared = options.pop("shared", True)
         base = Task if isinstance(self.task_cls, str) else self.task_cls
+        check_options(options["name"], options, options.get("base", base))
         task = task_from_function(function, {"base": base, **options})
         self._add_limits(task._shared_limits, "task")
         is_new_version = self._define(task.name, Definition.here("task", function))
@@ -1020,7 +1021,7 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
             for option, value in options.items():
                 name = option.removeprefix("@")
                 if name == option:
-                    warn_about_options(task.name, {name: value}, type(task))
+                    check_options(task.name, {name: value}, type(task))
                     task.set_option(name, value)
                 else:
                     setattr(task, name, value(getattr(task, name)))
@@ -1077,7 +1078,9 @@ def shared_task(function: Any = None, /, **options: Any) -> Any:
     name = f"{function.__module__}.{function.__name__}"
     if function.__module__ in MAIN_MODULE_NAMES:
         name = current_app.gen_task_name(function.__name__, function.__module__)
-    task = task_from_function(function, {"base": Task, "name": name, **options})
+    all_options = {"base": Task, "name": name, **options}
+    check_options(all_options["name"], all_options, all_options["base"])
+    task = task_from_function(function, all_options)
     definition = Definition.here("task", function)
     if task.name in _shared_tasks:
         first = _shared_definitions.get(task.name)

@@ -26,7 +26,6 @@ from leveret.task_protocol.ids import id_text
 from leveret.tasks.config import dialects
 from leveret.tasks.config.call_options import Way, check_time_limits
 from leveret.tasks.config.limits import read_shared_limits
-from leveret.tasks.config.task_options import warn_about_options
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.execution.batches import enable_batches
 from leveret.tasks.execution.context import Context, RequestStack
@@ -524,7 +523,6 @@ def task_from_function(
     if options.get("pydantic"):
         function = with_pydantic_validation(function, options, current_task)
     base: type[Task[..., Any, Any]] = options.pop("base")
-    warn_about_options(options["name"], options, base)
     is_bound = options.pop("bind", False)
     run = function if is_bound else staticmethod(function)
     attributes = {

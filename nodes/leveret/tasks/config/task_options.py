@@ -1,6 +1,6 @@
 """The options of `@app.task`: their defaults, their settings, and the values that fit.
 
-Mistakes only cause warnings, because Celery lets a program give its tasks any attribute.
+An option applies or is refused. Celery mode only warns, because Celery accepts any option.
 """
 
 import difflib
@@ -12,7 +12,8 @@ from functools import lru_cache
 from numbers import Number
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, get_args
 
-from .call_options import Way, options_for
+from . import dialects
+from .call_options import CALL_OPTIONS
 from .limits import shared_limits
 
 if TYPE_CHECKING:
@@ -223,7 +224,7 @@ _OTHER_NAMES: Final = {
     "store_results": "ignore_result",
 }
 """The names of our options in the settings, and in libraries such as Dramatiq, RQ and Huey."""
-_CALL_ONLY_OPTIONS: Final = options_for(Way.CALL) - TASK_OPTIONS.keys() - _OTHER_NAMES.keys()
+_CALL_ONLY_OPTIONS: Final = CALL_OPTIONS.keys() - TASK_OPTIONS.keys() - _OTHER_NAMES.keys()
 
 
 def resolve_option(task: object, name: str, conf: Configuration) -> Any:
@@ -238,29 +239,39 @@ def resolve_option(task: object, name: str, conf: Configuration) -> Any:
     return value if option.setting is None else getattr(conf, option.setting)
 
 
-def warn_about_options(task_name: str, options: Mapping[str, object], base: type) -> None:
-    """Log the options that are probably mistakes. Attributes of `base` are custom options."""
+def check_options(task_name: str, options: Mapping[str, object], base: type) -> None:
+    """Refuse the options that wouldn't apply. Attributes of `base` are custom options.
+
+    Raises:
+        TypeError: an option is misspelt, belongs to a call, or has a value that doesn't fit.
+    """
     for name, other in ("batch_size", "batch_wait"), ("batch_wait", "batch_size"):
         if name in options and other not in options and not hasattr(base, name):
             _warn_once(task_name, name, f"makes no batches without {other!r}")
     if options.get("name") and (idle := _find_idle_option(options, base)):  # not in annotations
-        _warn_once(task_name, *idle)
+        _refuse(task_name, *idle)
     for name, value in options.items():
-        if name == "limits" and hasattr(base, name):
+        if value is None or (name == "limits" and hasattr(base, name)):
             continue
         if name in TASK_OPTIONS:
             check = TASK_OPTIONS[name].check
-            if check is not None and value is not None and not check.accepts(value):
-                _warn_once(task_name, name, f"should be {check.description}, not {value!r:.80}")
-        elif name in _CALL_ONLY_OPTIONS and not _is_custom(name, value, base):
-            _warn_once(task_name, name, "belongs to a call, so pass it to apply_async")
-        elif (meant := _suggest_option(name)) and not _is_custom(name, value, base):
-            _warn_once(
-                task_name,
-                name,
-                f"has no effect in Leveret: did you mean {meant!r}? If it is your own option, "
-                "declare it in the task's base class",
-            )
+            if check is not None and not check.accepts(value):
+                report = _warn_once if name == "limits" else _refuse  # it may be the program's data
+                report(task_name, name, f"should be {check.description}, not {value!r:.80}")
+        elif (problem := _problem_with_name(name)) and not _is_custom(name, value, base):
+            remedy = "If it is your own option, declare it in a class, and pass that as base="
+            _refuse(task_name, name, f"{problem} {remedy}")
+
+
+def _problem_with_name(name: str) -> str | None:
+    """Return why an unknown option is a mistake, or None if it is the program's own attribute."""
+    if name in _CALL_ONLY_OPTIONS:
+        option = CALL_OPTIONS[name]
+        if option.ways:
+            return "belongs to a call, so pass it to apply_async."
+        return f"has no effect in Leveret. {option.advice}."
+    meant = _suggest_option(name)
+    return meant and f"has no effect in Leveret: did you mean {meant!r}?"
 
 
 def _find_idle_option(options: Mapping[str, object], base: type) -> tuple[str, str] | None:
@@ -277,14 +288,20 @@ def _find_idle_option(options: Mapping[str, object], base: type) -> tuple[str, s
     return None
 
 
-def warn_about_dropped_options(task_name: str, options: Iterable[str]) -> None:
-    """Log the options of `app.task(function, ...)`.
+def refuse_options_beside_function(task_name: str, options: Iterable[str]) -> None:
+    """Refuse the options of `app.task(function, ...)`.
 
     They apply only in Celery mode. Elsewhere, they could rename the steps of open runs.
     """
     for name in options:
         problem = f"has no effect next to the function. Write app.task({name}=...)({task_name})"
-        _warn_once(task_name, name, problem)
+        _refuse(task_name, name, problem)
+
+
+def _refuse(task_name: str, option: str, problem: str) -> None:
+    if not dialects.current.accepts_any_option:
+        raise TypeError(f"the option {option!r} of the task {task_name} {problem}")
+    _warn_once(task_name, option, problem)
 
 
 def _is_custom(name: str, value: object, base: type) -> bool:
