@@ -25,12 +25,6 @@ def _virtual_time(monkeypatch, autojump_clock):
 
 
 @pytest.fixture
-def _overtaking_cancels(monkeypatch):
-    """Have each call pass its sender's check, as if an earlier cancel had come just after that."""
-    monkeypatch.setattr("leveret.tasks.sending.plan.revocable_keys", lambda *_: {})
-
-
-@pytest.fixture
 def app():
     return App("farm", backend="rpc://", set_as_current=False)
 

@@ -16,6 +16,7 @@ REVOCATIONS_PROPERTY: Final = "revocations"
 KEYS_MAX: Final = 1_000
 NAME_BYTES_MAX: Final = 255
 SIGNAL_CHARS_MAX: Final = 32
+TIME_MAX_S: Final = 1 << 33
 
 _Keys = Annotated[list[str], msgspec.Meta(max_length=KEYS_MAX)]
 
@@ -28,6 +29,7 @@ class Revoke(msgspec.Struct, tag="revoke"):
     signal: if it isn't empty, the calls that are running are terminated with it.
     reports: the node stores the state REVOKED for the IDs that have no end.
     keep_s: how long it keeps that state. 0 means forever.
+    earliest_s: the revocation gets at least this time, so that it reaches the sender's own calls.
     """
 
     ids: _Keys = []
@@ -36,6 +38,7 @@ class Revoke(msgspec.Struct, tag="revoke"):
     signal: Annotated[str, msgspec.Meta(max_length=SIGNAL_CHARS_MAX)] = ""
     reports: bool = False
     keep_s: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)] | None = None
+    earliest_s: Annotated[float, msgspec.Meta(ge=0, lt=TIME_MAX_S)] = 0
 
 
 class Revoked(msgspec.Struct, tag="revoked"):
@@ -45,11 +48,13 @@ class Revoked(msgspec.Struct, tag="revoked"):
         REVOKED, because it has another end, or because a worker may still start or end it.
     is_released: if False, a call may still hold something, and `Release` waits for that.
     is_reported: the node has stored the state of the calls that have a name.
+    revoked_s: the revocation's time. A node of release 2.0 leaves it out.
     """
 
     names: list[str | None]
     is_released: bool
     is_reported: bool = False
+    revoked_s: float = 0
 
 
 class Release(msgspec.Struct, tag="release-revoked"):
@@ -88,7 +93,7 @@ class LookedUp(msgspec.Struct, tag="looked-up-revocations"):
 
     times: list[int]
     exact_times: list[float] = []
-    """The same times with their milliseconds. A node of release 2.0 leaves them out."""
+    """The same times with their fractions. A node of release 2.0 leaves them out."""
 
 
 class ListHashes(msgspec.Struct, tag="list-revoked-hashes"):

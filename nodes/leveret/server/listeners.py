@@ -310,6 +310,7 @@ def _server_info(config: NodeConfig, stack: ConsensusStack) -> ServerInfo:
         ),
         sync_time_s=lambda: stack.journal.sync_time_s,
         data_format=lambda: model.format,
+        now_ms=stack.clock.now_ms,
         channel_max=config.amqp.channel_max,
         frame_max=config.amqp.frame_max,
         heartbeat_s=config.amqp.heartbeat_s,

@@ -26,7 +26,11 @@ STAMPS_HEADER: Final = "stamps"
 SIGNAL_HEADER: Final = "signal"
 """In an announcement, the signal that terminates the calls if they are running."""
 REUSE_AFTER_S: Final = 86_400
-"""A revoked stamp, or an ID that a program has chosen, is free for calls made this much later."""
+"""A call that has only a rough time counts as later than a cancel once this much lies between."""
+CALLED_AT_HEADER: Final = "x-called-at"
+"""The time of a call with a stamp, or whose ID may be sent again. See `applies`."""
+REVOKED_AT: Final = "revoked_at"
+"""A revocation's time: as a header of its announcement, or as a command's argument."""
 REVOCATION_ID_HEADER: Final = "revocation-id"
 """In a workflow's task that is sent again with a revoked ID, the ID that revokes it instead."""
 
@@ -36,12 +40,29 @@ def revocation_id(task_id: str, headers: Mapping[str, object]) -> str:
     return str(headers.get(REVOCATION_ID_HEADER, task_id))
 
 
-def applies(key: str, revoked_s: float, called_s: float) -> bool:
+def revocation_time(fields: Mapping[str, object]) -> float | None:
+    """Return the time in an announcement's headers or a command's arguments, if there is one."""
+    return revoked_s if isinstance(revoked_s := fields.get(REVOKED_AT), float) else None
+
+
+def applies(key: str, revoked_s: float, called_s: object) -> bool:
     """Return whether the revocation of an ID or a stamp's key stops a call that has it.
 
-    revoked_s: 0 if the key isn't revoked.
+    A generated ID belongs to one call, so its time doesn't matter.
+
+    revoked_s: in the cluster's time. 0 if the key isn't revoked.
+    called_s: a float is in the cluster's time, too. Whole seconds are only a rough time, from
+        Celery mode or an older release. With anything else, the call counts as an earlier one.
+
+    Examples:
+        >>> [applies("order-7", 5.0, called_s) for called_s in (4.9, 5.1, 6, None)]
+        [True, False, True, True]
     """
-    return bool(revoked_s) and (called_s <= revoked_s + REUSE_AFTER_S or is_generated_id(key))
+    if not revoked_s:
+        return False
+    if is_generated_id(key) or not isinstance(called_s, int | float):
+        return True
+    return called_s <= revoked_s + (REUSE_AFTER_S if isinstance(called_s, int) else 0)
 
 
 def stamp_keys(stamps: Mapping[str, object]) -> list[str]:

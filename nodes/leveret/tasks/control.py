@@ -19,17 +19,18 @@ from leveret.client import NotFound
 from leveret.client.lowlevel import next_within
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
-from leveret.task_protocol.ids import id_text, is_own_id
+from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.keys import spellings
 from leveret.task_protocol.lifetimes import KEEP_HEADER, keep_header
 from leveret.task_protocol.locks import KEY_HEADER
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
-from leveret.task_protocol.revocations import STORED, stamp_keys
+from leveret.task_protocol.revocations import REVOKED_AT, STORED
 from leveret.tasks import states
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError, TaskRevokedError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.deadlines import BrokerTimeout, Deadline
+from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.protocol.worker_names import requests_of
 from leveret.tasks.sending.destinations import destination_for
@@ -256,7 +257,7 @@ class Control:
                     start, len(ids), "calls are known to be revoked", "Revoke them all again"
                 )
                 raise
-            self.app._sender.cancels.add(id_ for id_ in part if not is_own_id(str(id_)))
+            arguments[REVOKED_AT] = revocation.revoked_s
             arguments[STORED] = revocation.is_stored
             unreleased += revocation.unreleased
         options = _with_remaining_time(options, deadline)
@@ -274,8 +275,7 @@ class Control:
         accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
         reports = reply_to == RESULT_STREAM and "application/json" in accept  # as nodes write it
         keep_s = keep_header(conf.result_expires)[KEEP_HEADER]
-        revoke = partial(revocations.revoke, ids=ids, signal=signal, reports=reports, keep_s=keep_s)
-        revocation = deadline.run(partial(self.app._transports.blocking.run_operation, revoke))
+        revocation = self._store(deadline, ids=ids, signal=signal, reports=reports, keep_s=keep_s)
         if reply_to is None:
             return revocation
         names = {id_: name for id_ in ids if (name := revocation.names.get(id_, "")) is not None}
@@ -310,12 +310,11 @@ class Control:
             name: [one for value in as_list(values) for one in spellings(value)]
             for name, values in stamps_of(headers).items()
         }
-        arguments = {"headers": stamps, "terminate": terminate}
+        arguments: dict[str, Any] = {"headers": stamps, "terminate": terminate}
         signal = _signal_to_store(arguments, destination, options)
-        revoke = partial(revocations.revoke, stamps=stamps, signal=signal)
         deadline = self.app._transports.start_deadline(options.get("timeout"), min_s=REQUEST_MIN_S)
-        revocation = deadline.run(partial(self.app._transports.blocking.run_operation, revoke))
-        self.app._sender.cancels.add(stamp_keys(stamps))
+        revocation = self._store(deadline, stamps=stamps, signal=signal)
+        arguments[REVOKED_AT] = revocation.revoked_s
         arguments[STORED] = revocation.is_stored
         options = _with_remaining_time(options, deadline)
         replies = self.broadcast(
@@ -323,6 +322,18 @@ class Control:
         )
         self._release(revocation.unreleased, deadline)
         return replies
+
+    def _store(self, deadline: Deadline, **request: Any) -> revocations.Revocation:
+        """Store a revocation, after this app's earlier calls and before its later ones."""
+        call_clock = self.app._sender.clock
+
+        async def revoke(channel: OperationChannel) -> revocations.Revocation:
+            # Only now is there a connection, which knows the cluster's time.
+            return await revocations.revoke(channel, earliest_s=call_clock.cancel_time(), **request)
+
+        revocation = deadline.run(partial(self.app._transports.blocking.run_operation, revoke))
+        call_clock.on_cancelled(revocation.revoked_s)
+        return revocation
 
     def _release(self, keys: Sequence[str], deadline: Deadline) -> None:
         if keys:

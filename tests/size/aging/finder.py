@@ -42,7 +42,6 @@ SMALL_CAPS = (
             "late_sessions.REMEMBERED_MAX",
             "OUT_OF_ORDER_MAX",
             "PUBLISHERS_MAX",
-            "REMEMBERED_KEYS_MAX",
             "replicated.owners.KEYS_MAX",
             "REVOKED_IDS_MAX",
             "RUNS_MAX",

@@ -14,6 +14,7 @@ def greeting(addresses: list[str]) -> ServerInfo:
         addresses=lambda: addresses,
         sync_time_s=lambda: 0.0,
         data_format=lambda: 0,
+        now_ms=lambda: 0,
         channel_max=1,
         frame_max=4096,
         heartbeat_s=0,

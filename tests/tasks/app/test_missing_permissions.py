@@ -1,12 +1,8 @@
 """A process that lacks the permission for an optional request doesn't burden the broker."""
 
-from datetime import timedelta
-
 import pytest
 import trio
 
-from leveret.task_protocol import clock
-from leveret.tasks.sending import earlier_cancels
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 
@@ -51,28 +47,3 @@ async def test_a_worker_stops_asking_for_names(app, erase, autojump_clock, caplo
 
     assert len(inboxes) <= 1
     assert 1 == caplog.text.count("could not ask whether")
-
-
-async def test_a_caller_seldom_asks_for_cancels_that_it_may_not_read(
-    app, erase, autojump_clock, monkeypatch
-):
-    requests = []
-    look_up = earlier_cancels.look_up
-
-    async def counted(channel, keys):
-        requests.append(keys)
-        return await look_up(channel, keys)
-
-    monkeypatch.setattr(earlier_cancels, "look_up", counted)
-    async with managed() as here:
-        await forbid_reading(here, r"celery\.revoked")
-        app.conf.broker_url = here.cluster.url
-        async with app.open():
-            for number in range(5):
-                await erase.s(number).set(task_id=f"order-{number}").send()
-            assert 1 == len(requests)
-
-            later = clock.now() + timedelta(seconds=earlier_cancels.PAUSE_AFTER_REFUSAL_S)
-            monkeypatch.setattr(clock, "now", lambda: later)
-            await erase.s(5).set(task_id="order-5").send()
-            assert 2 == len(requests)

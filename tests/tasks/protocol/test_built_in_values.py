@@ -31,6 +31,7 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.locks import KEY_HEADER
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
+from leveret.task_protocol.revocations import CALLED_AT_HEADER
 from leveret.tasks import App, chord, group
 from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import InvalidTaskError
@@ -611,8 +612,8 @@ def test_a_later_step_knows_when_its_canvas_was_sent(app, monkeypatch, mark, is_
     request = message.decode(sent.properties, sent.body, ACCEPT)
     [step] = build_successors(app, request, TaskResult("SUCCESS", 1, None, 0)).messages
 
-    assert sent_s == step.properties.headers[message.CALLED_AT_HEADER]
-    assert message.CALLED_AT_HEADER not in later.options
+    assert sent_s == step.properties.headers[CALLED_AT_HEADER]
+    assert CALLED_AT_HEADER not in later.options
 
 
 def test_a_member_keeps_its_call_number_beside_the_headers_of_its_group(app):

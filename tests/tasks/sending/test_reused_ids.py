@@ -200,21 +200,21 @@ def test_another_process_is_refused_too(reader):
         reader.send_task("bill", (20,), task_id=id_)
 
 
-def test_the_id_of_a_revoked_call_is_refused(bill):
+def test_the_id_of_a_revoked_call_is_free(bill):
     bill.apply_async((10,), task_id="invoice", countdown=3600).revoke()
 
     (report,) = bill.app._transports.blocking.poll(["invoice"]).states_of("invoice")
     assert 86_400 == report.headers["told-keep"]
-    with pytest.raises(ValueError, match="invoice was revoked"):
-        bill.apply_async((20,), task_id="invoice")
+    assert bill(20) == bill.apply_async((20,), task_id="invoice").get(WITHIN_S)
 
 
-@pytest.mark.usefixtures("_overtaking_cancels")
 def test_a_cancel_that_overtakes_its_call_still_counts(bill):
+    call = bill.s(10)
+    call.freeze("invoice")
     bill.app.control.revoke("invoice")
 
     with pytest.raises(TaskRevokedError):
-        bill.apply_async((10,), task_id="invoice").get(WITHIN_S)
+        call.delay().get(WITHIN_S)
 
 
 @pytest.mark.parametrize("state", ["WAITING", "SUCCESS"])

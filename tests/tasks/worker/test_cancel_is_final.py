@@ -175,7 +175,6 @@ async def test_no_call_starts_after_its_cancel(app, autojump_clock, monkeypatch,
 @pytest.mark.parametrize(
     "seed", [0, 3, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 40))]
 )
-@pytest.mark.usefixtures("_overtaking_cancels")
 def test_all_readers_and_follow_ups_agree_on_the_end_of_a_call(seed):
     story = in_new_process(story_of_problems, seed)
 
@@ -219,7 +218,6 @@ def keep_a_failure_after_a_rerun(monkeypatch):
         (keep_a_failure_after_a_rerun, "its rerun had no effect"),
     ],
 )
-@pytest.mark.usefixtures("_overtaking_cancels")
 def test_a_planted_mistake_is_found(monkeypatch, plant, problem):
     assert problem in play(0, [plant(monkeypatch)] * 4).problems
 

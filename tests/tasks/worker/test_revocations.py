@@ -14,6 +14,7 @@ from leveret.client import AccessRefused, Message, PreconditionFailed, connect, 
 from leveret.extensions import revocations
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.revocations import CALLED_AT_HEADER
 from leveret.tasks import App, signals
 from leveret.tasks.exceptions import OperationalError, TaskRevokedError
 from leveret.tasks.protocol.operations import OperationChannel
@@ -29,6 +30,7 @@ from leveret.tasks.worker.intake.revocations import StoredRevocations
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 
+LONG_AGO = {CALLED_AT_HEADER: 1.0}
 DAY_S = 86_400
 
 
@@ -379,16 +381,15 @@ async def test_a_later_task_counts_from_the_time_of_its_call(
     assert (["first"] if is_revoked else ["first", "last"]) == ran[:2]
 
 
-@pytest.mark.usefixtures("_overtaking_cancels")
 async def test_many_revocations_cost_a_starting_worker_and_other_calls_little(
     app, erase, leveret_broker, autojump_clock, monkeypatch
 ):
     asked = []
     includes = StoredRevocations.includes
 
-    async def spy(self, request, delivery):
+    async def spy(self, request):
         asked.append(request.id)
-        return await includes(self, request, delivery)
+        return await includes(self, request)
 
     monkeypatch.setattr(StoredRevocations, "includes", spy)
     monkeypatch.setattr(revocation_stream, "RECENT_COUNT", 10)
@@ -399,7 +400,7 @@ async def test_many_revocations_cost_a_starting_worker_and_other_calls_little(
         for number in range(20):
             await (await erase.s().set(task_id=f"healthy-{number}").send())
             with pytest.raises(TaskRevokedError):
-                await (await erase.s().set(task_id=f"revoked-{number}").send())
+                await (await erase.s().set(task_id=f"revoked-{number}", **LONG_AGO).send())
 
     assert [f"revoked-{number}" for number in range(20)] == asked
     assert 10 == len(running.registry.revoked)
@@ -442,7 +443,6 @@ async def test_requests_need_valid_stamps_and_permissions(autojump_clock):
                 await send(request, revocations.Revoked)
 
 
-@pytest.mark.usefixtures("_overtaking_cancels")
 async def test_a_revocation_outlasts_its_place_in_the_workers_list(
     app, leveret_broker, autojump_clock, monkeypatch
 ):
@@ -457,8 +457,8 @@ async def test_a_revocation_outlasts_its_place_in_the_workers_list(
         await revoke_at(leveret_broker.url, ["a", "b"], {"customer": ["a", "b"]})
         await trio.sleep(1)
         for name in "abc":
-            await note.s(name).set(task_id=name).send()
-            (stamped := note.s(name)).stamp(customer=name)
+            await note.s(name).set(task_id=name, **LONG_AGO).send()
+            (stamped := note.s(name).set(**LONG_AGO)).stamp(customer=name)
             await stamped.send()
         await trio.sleep(3)
 

@@ -60,6 +60,7 @@ class ServerInfo:
         addresses: Callable[[], Iterable[str]],
         sync_time_s: Callable[[], float],
         data_format: Callable[[], int],
+        now_ms: Callable[[], int],
         channel_max: int,
         frame_max: int,
         heartbeat_s: int,
@@ -74,6 +75,7 @@ class ServerInfo:
         self._addresses = addresses
         self._sync_time_s = sync_time_s
         self._data_format = data_format
+        self._now_ms = now_ms
         self._cluster_name = cluster_name
         self._properties: dict[str, Value] = {
             "copyright": "Copyright (c) the authors of Leveret",
@@ -104,6 +106,7 @@ class ServerInfo:
         now: dict[str, Value] = {
             "cluster_name": self._cluster_name(),
             "cluster_addresses": addresses,
+            "cluster_time_ms": self._now_ms(),
             "disk_sync_us": round(self._sync_time_s() * 1e6),
             "stream_keys": True,
             key_watches.SERVER_PROPERTY: True,

@@ -28,7 +28,7 @@ from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER
 
 from .call_states import read_deciding
 from .store import RevocationStore
-from .waiting_calls import FoundCalls, find_calls
+from .waiting_calls import FoundCalls, find_calls, find_later
 
 WAIT_S: Final = 2.0
 """How long a caller waits for the workers. After that, the node waits in its place."""
@@ -173,6 +173,7 @@ async def _report_confirmed(
     confirmed = free.difference(await find_unconfirmed(context, vhost, free, found, start))
     stored = await read_states(context, vhost, starts)
     ended = {id_ for id_ in stored if stored[id_].state in states.READY_STATES}
+    ended |= await find_later(context, vhost, found)  # the state is the later call's now
     names = {id_: found.names.get(id_, "") for id_ in sorted(confirmed - ended)}
     await RevocationStore(context, vhost).report(names)
     return {id_: starts[id_] for id_ in starts if id_ not in confirmed and id_ not in ended}

@@ -17,7 +17,7 @@ from leveret.jobs.context import JobContext
 from leveret.node.operations.errors import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.ids import is_generated_id
-from leveret.task_protocol.revocations import REUSE_AFTER_S, stamp_keys
+from leveret.task_protocol.revocations import stamp_keys
 
 from .confirmation import confirm_later, find_unconfirmed, read_states
 from .store import RevocationStore
@@ -28,6 +28,8 @@ RELEASE_WAITS_S: Final = (0, 0.02, 0.08, 0.2, 0.7)
 RELEASE_TIMEOUT_S: Final = 4.0
 STATES_TIMEOUT_S: Final = 3.0
 RETRY_DELAY_S: Final = 0.1
+RELAY_WINDOW_S: Final = 60
+"""All workers relay the same broadcast, so those of this long count as one revocation."""
 
 
 async def serve_revocations(
@@ -78,21 +80,26 @@ async def _revoke(
     stamps = _decode_stamps(request.stamps)
     ids = [id_ for id_ in request.ids if 0 < len(id_.encode()) <= KEY_BYTES_MAX]
     keys = dict.fromkeys([*ids, *stamp_keys(stamps)])
+    revoked_s = max(store.now_s(), request.earliest_s)
     if request.is_relayed:
         known = await store.look_up(keys, terminates=bool(request.signal))
-        for key, revoked_s in known.items():
-            if revoked_s + REUSE_AFTER_S > context.services.now_ms() / 1000:
+        for key, stored_s in known.items():
+            if is_generated_id(key) or stored_s + RELAY_WINDOW_S > revoked_s:
                 del keys[key]
         ids = [id_ for id_ in ids if id_ in keys]
     # A starting worker reads the store, and then only later announcements.
-    await store.add(keys, request.signal)
+    await store.add(keys, request.signal, revoked_s)
     start = await store.end_of_announcements() if ids and not request.is_relayed else 0
     has_stamp_keys = len(keys) > len(set(ids))
-    await store.announce(ids, stamps if has_stamp_keys else {}, request.signal)
+    await store.announce(ids, stamps if has_stamp_keys else {}, request.signal, revoked_s)
     found = await find_calls(context, vhost, keys, "release")
-    # Revoke the matching calls by ID, too. A revoked stamp doesn't apply to calls that are made
-    # much later, and not every call says when it was made.
-    await store.add([id_ for id_ in found.names if id_ not in keys], request.signal)
+    # A call that is in a queue came before this revocation, whatever its caller's clock has said.
+    if ahead := {id_: time_s for id_, time_s in found.times.items() if time_s > revoked_s}:
+        await store.add(ahead, request.signal, max(ahead.values()))
+        await store.announce(ahead, {}, request.signal, max(ahead.values()))
+        found = await find_calls(context, vhost, keys, "release")
+    # Revoke the matching calls by ID, too, because not every call says when it was made.
+    await store.add(sorted(found.names.keys() - keys - ahead.keys()), request.signal, revoked_s)
     if found.revocation_ids:
         await store.add(found.revocation_ids, request.signal)
         await store.announce(found.revocation_ids, {}, request.signal)
@@ -102,6 +109,7 @@ async def _revoke(
         [_shorten(names[id_]) if id_ in names else None for id_ in request.ids],
         found.is_released,
         is_reported=request.reports and store.keeps_results,
+        revoked_s=revoked_s,
     )
 
 

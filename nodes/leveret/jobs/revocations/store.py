@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import trio
@@ -37,15 +37,24 @@ from leveret.task_protocol.results import FILTER_VALUE_HEADER, revoked_message
 from leveret.task_protocol.revocations import (
     REVOCATION_STORE,
     REVOCATION_STORE_ARGUMENTS,
+    REVOKED_AT,
     SIGNAL_HEADER,
     STAMPS_HEADER,
     STORED,
+    applies,
 )
 
 _ARGUMENTS: Final[dict[str, Mapping[str, Any]]] = {
     REVOCATION_STORE: REVOCATION_STORE_ARGUMENTS,
     REVOCATION_STREAM: REVOCATION_STREAM_ARGUMENTS,
 }
+
+
+class CallMarks(NamedTuple):
+    """The keys that can revoke a call, and the time in its message."""
+
+    keys: Collection[str]
+    called_s: object
 
 
 class NewestHeaders(msgspec.Struct, frozen=True):
@@ -100,8 +109,8 @@ async def read_newest(
 
 
 def _time_of(revocation: Properties) -> float:
-    """Return a revocation's time. Without its milliseconds, that is the end of its second."""
-    return ((revocation.timestamp or 0) * 1000 + int(revocation.message_id or 999)) / 1000
+    """Return a revocation's time. Without its fraction, that is the end of its second."""
+    return float(revocation.message_id or (revocation.timestamp or 0) + 0.999)
 
 
 class RevocationStore:
@@ -115,6 +124,19 @@ class RevocationStore:
     def keeps_results(self) -> bool:
         """Whether the virtual host has the stream that `report` writes to."""
         return self._context.catalog.model.queue(self._vhost, RESULT_STREAM) is not None
+
+    def now_s(self) -> float:
+        """Return the time of a revocation that is made now: the end of this millisecond."""
+        return (self._context.services.now_ms() + 1) / 1000
+
+    async def find_reached[K](self, calls: Mapping[K, CallMarks]) -> set[K]:
+        """Return those calls that a stored revocation applies to."""
+        times = await self.look_up({key for call in calls.values() for key in call.keys})
+        return {
+            name
+            for name, (keys, called_s) in calls.items()
+            if any(applies(key, times.get(key, 0), called_s) for key in keys)
+        }
 
     async def look_up(self, keys: Collection[str], *, terminates: bool = False) -> dict[str, float]:
         """Return when the revoked ones among these keys were revoked, in seconds since 1970.
@@ -136,11 +158,13 @@ class RevocationStore:
             self._context, queue, list_local_hashes, cursor=cursor, count=count
         )
 
-    async def add(self, keys: Collection[str], signal: str) -> None:
+    async def add(self, keys: Collection[str], signal: str, revoked_s: float = 0) -> None:
         """Store open revocations. The signal is no header, because headers mark a closed one."""
-        now_s, rest_ms = divmod(self._context.services.now_ms(), 1000)
+        revoked_s = revoked_s or self.now_s()
         # AMQP's timestamp has only whole seconds.
-        make = partial(Properties, timestamp=now_s, message_id=str(rest_ms), type=signal or None)
+        make = partial(
+            Properties, timestamp=int(revoked_s), message_id=repr(revoked_s), type=signal or None
+        )
         messages = [(make(correlation_id=key), b"") for key in keys]
         await self._append(REVOCATION_STORE, messages)
 
@@ -155,17 +179,16 @@ class RevocationStore:
         await self._append(REVOCATION_STORE, tombstones)
 
     async def announce(
-        self, ids: Collection[str], stamps: Mapping[str, object], signal: str
+        self, ids: Collection[str], stamps: Mapping[str, object], signal: str, revoked_s: float = 0
     ) -> None:
         """Tell the running workers of stored revocations."""
-        mark: dict[str, Any] = {FILTER_VALUE_HEADER: STORED}
+        mark: dict[str, Any] = {FILTER_VALUE_HEADER: STORED, REVOKED_AT: revoked_s or self.now_s()}
         if signal:
             mark[SIGNAL_HEADER] = signal
-        now_s = self._context.services.now_ms() // 1000
-        messages = [(Properties(headers=mark, timestamp=now_s), id_.encode()) for id_ in ids]
+        messages = [(Properties(headers=mark), id_.encode()) for id_ in ids]
         if stamps:
             headers = {**mark, STAMPS_HEADER: json.dumps(stamps)}
-            messages.append((Properties(headers=headers, timestamp=now_s), b""))
+            messages.append((Properties(headers=headers), b""))
         await self._append(REVOCATION_STREAM, messages)
 
     async def end_of_announcements(self) -> int:

@@ -29,6 +29,7 @@ from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.extensions.resumption import digest_of
+from leveret.extensions.revocations import TIME_MAX_S
 from leveret.jobs.context import JobContext
 from leveret.jobs.index.call_index import keys_of
 from leveret.node.operations.cluster_wide import call_all_nodes
@@ -39,9 +40,9 @@ from leveret.task_protocol.enqueued import shown_name_in
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
-from leveret.task_protocol.revocations import revocation_id
+from leveret.task_protocol.revocations import CALLED_AT_HEADER, revocation_id
 
-from .store import catch_up
+from .store import CallMarks, RevocationStore, catch_up
 
 SEARCH_TIMEOUT_S: Final = 3.0
 RPC_TIMEOUT_S: Final = 4.0
@@ -56,6 +57,8 @@ class FoundCalls(msgspec.Struct):
 
     names: dict[str, str] = {}
     """The task's name, by the ID of each call that had a message."""
+    times: dict[str, float] = {}
+    """When each of them was made, if its message has the exact time. Of several, the latest."""
     queues: dict[str, list[int]] = {}
     """The uids of the queues that have these messages."""
     holders: list[tuple[str, int | None]] = []
@@ -106,6 +109,8 @@ async def find_calls(
         found.revocation_ids += reply.revocation_ids
         found.waiting_ids += reply.waiting_ids
         found.returned_ids += reply.returned_ids
+        for id_, called_s in reply.times.items():
+            found.times[id_] = max(called_s, found.times.get(id_, 0))
         for id_, uids in reply.queues.items():
             found.queues.setdefault(id_, []).extend(uids)
         found.has_held_locks |= reply.has_held_locks
@@ -163,7 +168,7 @@ class _QueueSearch:
                         self._record(call)
                         calls.append(call)
             if mode == "release":
-                await self._release(calls)
+                await self._release(await self._without_later(calls))
 
     @cached_property
     def _announced_digests(self) -> set[bytes]:
@@ -174,6 +179,11 @@ class _QueueSearch:
         found = self._found
         holder = call.message.holder
         found.names[call.id] = call.name
+        if (
+            isinstance(called_s := call.headers.get(CALLED_AT_HEADER), float)
+            and called_s < TIME_MAX_S
+        ):
+            found.times[call.id] = max(called_s, found.times.get(call.id, 0))
         found.queues.setdefault(call.id, []).append(self._queue.uid)
         if is_history_queue(call.reply_to):
             found.step_ids.append(call.id)
@@ -187,6 +197,16 @@ class _QueueSearch:
                     found.returned_ids.append(call.id)
         if call.message.place == "unacknowledged":
             found.holders.append((call.id, None if holder is None else holder[0]))
+
+    async def _without_later(self, calls: list[_Call]) -> list[_Call]:
+        """Leave out the calls that were made after their revocations."""
+        timed = {
+            index: CallMarks(call.keys, called_s)
+            for index, call in enumerate(calls)
+            if isinstance(called_s := call.headers.get(CALLED_AT_HEADER), float)
+        }
+        reached = await RevocationStore(self._context, self._queue.vhost).find_reached(timed)
+        return [call for index, call in enumerate(calls) if index in reached or index not in timed]
 
     async def _release(self, calls: list[_Call]) -> None:
         context = self._context
@@ -244,3 +264,9 @@ class _Call:
         self.reply_to = properties.reply_to or ""
         is_own_id = self.headers.get("id") == self.id  # a caller can choose the correlation ID
         self.name = shown_name_in(self.headers) if is_own_id else ""
+
+
+async def find_later(context: JobContext, vhost: str, found: FoundCalls) -> set[str]:
+    """Return the IDs that have a call which was made after their revocation."""
+    timed = {id_: CallMarks([id_], called_s) for id_, called_s in found.times.items()}
+    return timed.keys() - await RevocationStore(context, vhost).find_reached(timed)

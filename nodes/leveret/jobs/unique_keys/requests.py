@@ -15,9 +15,10 @@ from leveret.catalog.model import Queue
 from leveret.extensions.waiting_calls import CheckedKey, CheckKey
 from leveret.jobs.context import JobContext
 from leveret.jobs.revocations.store import RevocationStore
+from leveret.jobs.revocations.waiting_calls import find_calls, find_later
 from leveret.node.operations.errors import OperationError
 from leveret.node.operations.leaders import LeaderTooOld
-from leveret.task_protocol.revocations import applies
+from leveret.task_protocol.ids import is_generated_id
 
 from .keys import check_key, copy_to_marker, find_use
 
@@ -40,9 +41,13 @@ class ClusterKeyInspector:
         await _until_answered(partial(copy_to_marker, self._context, lock, record))
 
     async def is_revoked(self, vhost: str, task_id: str) -> bool:
-        store = RevocationStore(self._context, vhost)
-        times = await _until_answered(partial(store.look_up, [task_id]))
-        return applies(task_id, times.get(task_id, 0), self._context.services.now_ms() / 1000)
+        context = self._context
+        if not await _until_answered(partial(RevocationStore(context, vhost).look_up, [task_id])):
+            return False
+        if is_generated_id(task_id):
+            return True
+        found = await _until_answered(partial(find_calls, context, vhost, [task_id], "find"))
+        return task_id not in await _until_answered(partial(find_later, context, vhost, found))
 
 
 async def _until_answered[T](ask: Callable[[], Awaitable[T]]) -> T:

@@ -57,7 +57,7 @@ from leveret.task_protocol.names import (
     REQUEST_EXCHANGE,
     RESULT_STREAM,
 )
-from leveret.task_protocol.revocations import STORED
+from leveret.task_protocol.revocations import REVOKED_AT, STORED
 
 from .result_scans import TASKS_SHOWN_MAX, TaskFilter, TaskTotals
 from .task_watches import TaskWatch, TaskWatches, broadcast_command
@@ -317,6 +317,7 @@ async def revoke_task(
             "terminate": terminate,
             "signal": "SIGTERM",
             STORED: True,
+            REVOKED_AT: revoked.revoked_s,
         }
         # After a restart, the exchange is missing until a worker has reconnected.
         if context.catalog.model.exchange(vhost, REQUEST_EXCHANGE) is not None:

@@ -59,7 +59,6 @@ from leveret.tasks.schedules import (
 from leveret.tasks.sending import unique
 from leveret.tasks.sending.destinations import Capture
 from leveret.tasks.sending.duplicates import Contender
-from leveret.tasks.sending.earlier_cancels import revocable_keys
 from leveret.tasks.sending.message_builder import after_publish_notifier, sent_events
 from leveret.tasks.sending.option_checks import REPLACES_HEADER, RUN_ID_HEADER, is_workflow
 from leveret.tasks.sending.own_ids import CallStart, note_call_time, numbers_in
@@ -759,9 +758,6 @@ class Beat:
             await self._reuse_run_id(transport, entry, call)
         if own_id:  # All schedulers give a tick the same number.
             call.options[CALL_NUMBER_HEADER] = int(due.timestamp() * 1000) * 1000
-        keys = revocable_keys(self.app, Signature(entry.task, options=dict(entry.options)))
-        if keys:
-            await transport.run_operation(partial(self.app._sender.cancels.check, keys))
             note_call_time(self.app, call)
         if registered_task := self.app.tasks.find(entry.task):
             call.options.setdefault("ignore_result", registered_task.ignores_result(self.app.conf))

@@ -373,9 +373,7 @@ def _add_replacement(app: App, batch: OutgoingBatch, request: Request, sig: Any)
         for task in leaf_tasks(sig):
             if task.id == request.id:
                 task.options[CALL_NUMBER_HEADER] = request.headers[CALL_NUMBER_HEADER]
-    received = request.properties.get("application_headers") or {}
-    called_s = received.get(message.CALLED_AT_HEADER)
-    note_call_time(app, sig, called_s if isinstance(called_s, int) else None)
+    note_call_time(app, sig, request._called_s)
     nesting = {"replaced_task_nesting": options["replaced_task_nesting"]}
     rest = [
         {**one, "options": {**one.get("options", {}), **nesting}} for one in request.chain or ()

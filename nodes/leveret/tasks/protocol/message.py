@@ -23,6 +23,7 @@ from leveret.task_protocol.enqueued import shown_name
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.labels import labels_in
 from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
+from leveret.task_protocol.revocations import CALLED_AT_HEADER
 from leveret.tasks.exceptions import InvalidTaskError, Retry
 
 from . import serialization
@@ -40,8 +41,6 @@ task has already run."""
 DIRECT_REPLY_HEADER: Final = "x-answer-to"
 """The header with the caller's direct-reply address. It is set only when a call sends a single
 message."""
-CALLED_AT_HEADER: Final = "x-called-at"
-"""The time of a call whose ID may be sent again, by its program or an outbox, in Unix seconds."""
 BY_NAME_HEADER: Final = "x-by-name-at"
 """The time of a call whose caller doesn't know the task's options, in milliseconds since 1970."""
 POSTPONED_HEADER: Final = "x-postponed"
@@ -277,6 +276,12 @@ class Request:
     """Times are in UTC."""
     logfile: ClassVar[None] = None
     loglevel: ClassVar[None] = None
+
+    @property
+    def _called_s(self) -> float | None:
+        """When the call was made, if its message says so."""
+        called_s = (self.properties.get("application_headers") or {}).get(CALLED_AT_HEADER)
+        return called_s if isinstance(called_s, int | float) else None
 
     @property
     def _shown_name(self) -> str:

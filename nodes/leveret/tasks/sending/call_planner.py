@@ -76,7 +76,7 @@ def plan_call(
         result = freeze_single_task(call, app, reply_to)
         if may_reuse_id:
             batch.own_ids = number_calls(app, call)
-        if has_callbacks:
+        if has_callbacks or "stamped_headers" in call.options:
             note_call_time(app, call)
         if args or kwargs:
             call.take(args, kwargs)

@@ -13,7 +13,6 @@ from __future__ import annotations
 import threading
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol.names import RESULT_STREAM
@@ -26,7 +25,6 @@ from leveret.tasks.transport.given_connections import other_urls, transport_to, 
 
 from . import unique
 from .labels import current_labels
-from .partial_sends import PartialSend
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -37,7 +35,6 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.batch import OutgoingMessage
     from leveret.tasks.protocol.message import Request
 
-    from .earlier_cancels import Keys
     from .plan import Plan
     from .signature import Signature
 
@@ -151,9 +148,6 @@ class Destination(StateDestination):
 
     def send(self, app: App, plan: Plan) -> Any:
         """Take a planned call, and return its result object."""
-        if keys := plan.revocable_keys(app):
-            with self.waiting_for_answer(plan.batch, plan.result), PartialSend(plan.batch):
-                self.check_cancels(app, keys)
         if (key := plan.complete(app)) is not None:
             self.flush()
             order = app._sender.order
@@ -165,11 +159,6 @@ class Destination(StateDestination):
 
     async def send_async(self, app: App, plan: Plan) -> Any:
         """Like `send`, for trio and asyncio."""
-        if keys := plan.revocable_keys(app):
-            async with self.awaiting_answer(plan.batch, plan.result):
-                check = partial(app._sender.cancels.check, keys)
-                with PartialSend(plan.batch):
-                    await app._transports.for_loop().run_operation_async(check)
         if (key := plan.complete(app)) is not None:
             await self.flush_async()
             order = app._sender.order
@@ -178,10 +167,6 @@ class Destination(StateDestination):
                 return await unique.send_unique_async(app, plan.batch, key, plan.result)
         await self.submit_async(app, plan.batch, plan.result)
         return plan.result
-
-    def check_cancels(self, app: App, keys: Keys) -> None:
-        """Raise ValueError if one of a new call's IDs or stamps is revoked."""
-        app._transports.for_thread().run_operation(partial(app._sender.cancels.check, keys))
 
     def waiting_for_answer(
         self, batch: OutgoingBatch, result: object
@@ -239,9 +224,6 @@ class OtherBroker(Destination):
     def __init__(self, urls: list[str]) -> None:
         self._urls = urls
 
-    def check_cancels(self, app: App, keys: Keys) -> None:
-        pass  # the app's cancels don't reach that broker
-
     def submit(self, app: App, batch: OutgoingBatch, result: object) -> None:
         with transport_to(app, self._urls) as transport:
             app._sender.publish(batch, transport)
@@ -283,9 +265,6 @@ class Collector(Destination):
 
     def labels(self) -> Labels:
         return {}  # the owner of the batch has added them
-
-    def check_cancels(self, app: App, keys: Keys) -> None:
-        pass  # it must not contact the broker
 
     def send(self, app: App, plan: Plan) -> Any:
         self.on_planned(plan)

@@ -27,7 +27,6 @@ from .canvas import (
 )
 from .checks import check_call
 from .destinations import destination_for
-from .earlier_cancels import revocable_keys
 from .labels import LABELS_OPTION, own_labels
 from .option_checks import check_options
 from .own_ids import note_call_time, number_calls
@@ -86,17 +85,15 @@ def send_lazy_chord(
     id_ = new_id()
     header: GroupResult[Any] = GroupResult(id_, app=app)
     root_result(result).parent = header
+    called_s = app._sender.clock.call_time()  # a cancel may come while the header is generated
     for chunk, has_more in timed_chunks(tasks):
         given = chord(chunk, body, app=app, **others)
         check_options(app, given)
         check_call(app, given)
-        # A cancel that comes while the header is generated applies to this call.
-        if not header.results and (keys := revocable_keys(app, given)):
-            destination.check_cancels(app, keys)
         header.results += [require_result(freeze(one, app, reply_to)) for one in chunk]
         part = chord(chunk, body, kwargs={"group_id": id_}, app=app)
         batch = OutgoingBatch()
-        note_call_time(app, part)
+        note_call_time(app, part, called_s)
         if reply_to and destination.starts_calls:
             batch.own_ids = number_calls(app, part)
         body = run_to_end(

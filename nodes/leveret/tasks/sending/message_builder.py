@@ -19,6 +19,7 @@ from leveret.task_protocol.ids import timestamp_of
 from leveret.task_protocol.labels import with_labels
 from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
+from leveret.task_protocol.revocations import CALLED_AT_HEADER
 from leveret.tasks.config.call_options import (
     CALL_OPTIONS,
     PROPERTY_OPTIONS,
@@ -97,7 +98,7 @@ def build_message(
         for name in TIME_OPTIONS:
             if name in options and options[name] != task.options.get(name):
                 check_time(name, options[name])
-        _apply_uncommon_options(request, options, now)
+        _apply_uncommon_options(app, request, options, now)
         extra_properties = {name: options[name] for name in PROPERTY_OPTIONS if name in options}
     if registered_task is None:
         request.headers[message.BY_NAME_HEADER] = int(now.timestamp() * 1000)
@@ -165,7 +166,9 @@ def _merge_options(call: Signature, defaults: CallDefaults) -> dict[str, Any]:
     return options
 
 
-def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: datetime) -> None:
+def _apply_uncommon_options(
+    app: App, request: Request, options: Mapping[str, Any], now: datetime
+) -> None:
     """Copy the less common options, such as time limits, ETA and callbacks, into `request`."""
     request.timelimit = options.get("time_limit"), options.get("soft_time_limit")
     countdown = options.get("countdown")
@@ -183,10 +186,11 @@ def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: d
     if CALL_NUMBER_HEADER in options:  # Inside `headers`, it would displace those of a route.
         request.headers[CALL_NUMBER_HEADER] = options[CALL_NUMBER_HEADER]
     request.stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
-    called_s = options.get(message.CALLED_AT_HEADER)
-    if called_s or request.stamps:  # a revoked stamp or ID is free again for much later calls
-        called_s = called_s or timestamp_of(str(request.root_id)) or now.timestamp()
-        request.headers[message.CALLED_AT_HEADER] = int(called_s)
+    if called_s := options.get(CALLED_AT_HEADER):
+        request.headers[CALLED_AT_HEADER] = called_s
+    elif request.stamps:
+        root_s = timestamp_of(str(request.root_id))  # a stored chain has no other time
+        request.headers[CALLED_AT_HEADER] = int(root_s) if root_s else app._sender.clock.call_time()
     for name in UNSUPPORTED_OPTIONS.intersection(options):  # in Celery mode, or in a stored call
         if not CALL_OPTIONS[name].is_idle(options[name]):
             warn_once("apply_async", name)

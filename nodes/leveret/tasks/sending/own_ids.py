@@ -9,12 +9,12 @@ Spec: docs/reference/task-results.md, "Your own IDs".
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from leveret.task_protocol import clock, states
 from leveret.task_protocol.ids import is_generated_id, is_own_id
@@ -27,10 +27,9 @@ from leveret.task_protocol.results import (
     TIMESTAMP_HEADER,
     TaskMeta,
 )
-from leveret.task_protocol.revocations import applies
+from leveret.task_protocol.revocations import CALLED_AT_HEADER, applies
 from leveret.tasks.config import dialects
 from leveret.tasks.protocol.batch import OutgoingBatch
-from leveret.tasks.protocol.message import CALLED_AT_HEADER
 from leveret.tasks.results.cache import state_message
 from leveret.tasks.results.direct_reply import result_store_wait_s, was_called_recently
 from leveret.tasks.results.store import await_earlier_results
@@ -80,14 +79,15 @@ def _may_have_ended(app: App, id_: str) -> bool:
     return app._results.cache.has_final_state(id_) or not is_known
 
 
-def note_call_time(app: App, call: Signature, called_s: int | None = None) -> None:
-    """Tell the tasks of a frozen signature when it was sent, if a revocation depends on that.
+def note_call_time(app: App, call: Signature, called_s: float | None = None) -> None:
+    """Tell the tasks of a frozen signature when it was made, if a revocation depends on that.
 
     A worker builds the messages of later steps, perhaps days after a stamp or an ID was revoked.
     """
     for task in tasks_with_callbacks(app, call):
         if task.options.get("stamped_headers") or (task.id and not is_generated_id(str(task.id))):
-            task.options.setdefault(CALLED_AT_HEADER, called_s or int(clock.now().timestamp()))
+            called_s = called_s or app._sender.clock.call_time()
+            task.options.setdefault(CALLED_AT_HEADER, called_s)
 
 
 def _next_number() -> int:
@@ -214,19 +214,25 @@ class CallStart:
             self._earlier[id_] = _Earlier(reader.current, is_call, _reported_s(reader.records[-1]))
 
     async def _build_states(self, channel: OperationChannel) -> OutgoingBatch:
-        revoked = await _find_revoked(channel, self._earlier)
+        revoked_times = await look_up(channel, self._earlier)
         conf = self._app.conf
-        call_headers = (call.properties.headers or {} for call in self._calls)
+        call_headers = [call.properties.headers or {} for call in self._calls]
+        times: list[Any] = [
+            one[CALLED_AT_HEADER] for one in call_headers if CALLED_AT_HEADER in one
+        ]
+        called_s = min(times) if times else self._app._sender.clock.call_time()
         ignored_ids = {str(one.get("id")) for one in call_headers if one.get("ignore_result")}
         batch = OutgoingBatch()
         for id_, earlier in self._earlier.items():
             number = self._numbers[id_]
+            is_revoked = applies(id_, revoked_times.get(id_, 0), called_s)
             if self._is_committed:
-                is_new = earlier.report.call_number or earlier.reported_s * 1_000_000 < number
+                is_after_state = id_ in revoked_times or earlier.reported_s * 1_000_000 < number
+                is_new = earlier.report.call_number or is_after_state
             else:
-                _refuse_unless_free(id_, number, earlier, is_revoked=id_ in revoked)
+                _refuse_unless_free(id_, number, earlier, is_revoked=is_revoked)
                 is_new = True
-            if is_new and number > earlier.report.call_number and id_ not in revoked:
+            if is_new and number > earlier.report.call_number and not is_revoked:
                 meta = TaskMeta(id_, call_number=number)
                 headers = keep_header(conf.result_expires)
                 if id_ in ignored_ids:
@@ -246,22 +252,20 @@ def _reported_s(headers: Mapping[str, object]) -> float:
         return 0
 
 
-async def _find_revoked(channel: OperationChannel, ids: Iterable[str]) -> set[str]:
-    """Return the IDs whose new calls a worker would discard."""
-    now_s = clock.now().timestamp()
-    times = await look_up(channel, ids)
-    return {id_ for id_, revoked_s in times.items() if applies(id_, revoked_s, now_s)}
-
-
 def _refuse_unless_free(id_: str, number: int, earlier: _Earlier, *, is_revoked: bool) -> None:
     report = earlier.report
-    if not earlier.is_call:
-        return
-    if is_revoked:
+    # Unless it may be the cancelled call itself, say that this one won't run.
+    if dialects.current.discards_calls_after_cancel:
+        is_another_call = earlier.is_call
+    else:
+        is_another_call = is_generated_id(id_) and (earlier.is_call or not is_own_id(id_))
+    if is_revoked and is_another_call:
         raise ValueError(
             f"the task ID {id_} was revoked, so a new call with it would be discarded too. "
             "Give the call another ID"
         )
+    if not earlier.is_call:
+        return
     is_cached_for_good = report.is_permanent and is_generated_id(id_) and not report.call_number
     is_refused = is_cached_for_good and not dialects.current.reuses_generated_ids
     if is_refused or (report.is_final and not number):

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
-from leveret.task_protocol import clock
 from leveret.task_protocol.ids import is_generated_id
+from leveret.task_protocol.revocations import CALLED_AT_HEADER
 from leveret.tasks.protocol.batch import OutgoingBatch
-from leveret.tasks.protocol.message import CALLED_AT_HEADER
 
 from . import unique
-from .earlier_cancels import Keys, revocable_keys
 
 if TYPE_CHECKING:
     from leveret.tasks import App
 
     from .signature import Signature
-
-_MARKING_OPTIONS: Final = frozenset({"stamped_headers", "link", "link_error"})
 
 
 @dataclass(slots=True)
@@ -38,19 +34,14 @@ class Plan:
     def complete(self, app: App) -> unique.UniqueKey | None:
         """Add the headers that only the outermost call adds, and return the key that it needs."""
         if self.may_have_own_id:
-            self.add_call_times(is_in_outbox=False)
+            self.add_call_times(app, is_in_outbox=False)
         if self.result is None or not unique.may_have_key(app, self.call):
             return None
         return unique.key_to_acquire(app, self.batch, self.call)
 
-    def revocable_keys(self, app: App) -> Keys:
-        """Return the IDs and stamps that may have been revoked before this call was made."""
-        is_plain = not self.may_have_own_id and _MARKING_OPTIONS.isdisjoint(self.call.options)
-        return {} if is_plain else revocable_keys(app, self.call)
-
-    def add_call_times(self, *, is_in_outbox: bool) -> None:
+    def add_call_times(self, app: App, *, is_in_outbox: bool) -> None:
         """Timestamp the calls whose IDs may be reused, so workers know if a revocation applies."""
         for outgoing in self.batch.messages:
             headers = outgoing.properties.headers or {}
             if "task" in headers and (is_in_outbox or not is_generated_id(str(headers.get("id")))):
-                headers[CALLED_AT_HEADER] = int(clock.now().timestamp())
+                headers.setdefault(CALLED_AT_HEADER, app._sender.clock.call_time())

@@ -5,15 +5,16 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from leveret.tasks.config import dialects
 from leveret.tasks.config.call_options import CONNECTION_OPTIONS
 from leveret.tasks.support.async_bridge import run_cooperatively
 
 from . import chosen_ids, unique
+from .call_clock import CallClock
 from .call_order import CallOrder
 from .call_planner import plan_call
 from .defaults import CallDefaults, call_defaults
 from .destinations import OutboxRow, destination_for
-from .earlier_cancels import EarlierCancels
 from .lazy_chord import send_lazy_chord
 from .maps import MAP_TASKS, with_options_of_its_task
 from .message_builder import (
@@ -23,7 +24,7 @@ from .message_builder import (
     sent_events,
 )
 from .option_checks import check_options
-from .own_ids import CallStart
+from .own_ids import CallStart, note_call_time
 from .partial_sends import PartialSend
 from .planner import freeze, run_to_end
 
@@ -42,7 +43,7 @@ class Sender:
 
     def __init__(self, app: App) -> None:
         self._app = app
-        self.cancels = EarlierCancels()
+        self.clock = CallClock(app)
         self.order = CallOrder(app)
         self.defaults: dict[str | None, CallDefaults] = {}
         """By the task's name, or None for all unknown tasks. Use `call_defaults`."""
@@ -108,7 +109,10 @@ class Sender:
 
     def freeze(self, call: Signature) -> Any:
         """Assign IDs to a signature's tasks without sending it, and return its result object."""
-        return freeze(call, self._app, None)
+        result = freeze(call, self._app, None)
+        if not dialects.current.discards_calls_after_cancel:
+            note_call_time(self._app, call)  # its result can revoke it from now on
+        return result
 
     def message_for(
         self,
@@ -144,7 +148,7 @@ class Sender:
         key = plan.complete(self._app)
         plan.batch.queues += row.batch.queues
         plan.batch.messages[:0] = row.batch.messages
-        plan.add_call_times(is_in_outbox=True)
+        plan.add_call_times(self._app, is_in_outbox=True)
         return plan.batch, key
 
     def send(self, batch: OutgoingBatch) -> None:

@@ -9,20 +9,25 @@ from typing import Any
 from leveret.client import Properties
 from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
 from leveret.task_protocol.results import TaskMeta
-from leveret.task_protocol.revocations import SIGNAL_HEADER, STAMPS_HEADER
+from leveret.task_protocol.revocations import REVOKED_AT, SIGNAL_HEADER, STAMPS_HEADER
 from leveret.tasks.protocol.batch import OutgoingBatch
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.results.cache import describe_run, state_message
 
 
 async def announce(
-    channel: OperationChannel, ids: Sequence[str], stamps: Mapping[str, object] | None, signal: str
+    channel: OperationChannel,
+    ids: Sequence[str],
+    stamps: Mapping[str, object] | None,
+    signal: str,
+    revoked_s: float,
 ) -> None:
     """Publish to the stream that workers follow. It keeps one day."""
     await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
     headers: dict[str, Any] = {SIGNAL_HEADER: signal} if signal else {}
+    headers[REVOKED_AT] = revoked_s
     for id_ in ids:
-        properties = Properties(headers=headers or None)
+        properties = Properties(headers=headers)
         await channel.publish(id_.encode(), REVOCATION_STREAM, properties=properties)
     if stamps:
         properties = Properties(headers={**headers, STAMPS_HEADER: json.dumps(stamps)})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from leveret.extensions import revocations
@@ -22,6 +23,8 @@ class Revocation:
 
     is_stored: bool
     """False if the broker only keeps its list of the last day."""
+    revoked_s: float
+    """Calls that are made after this time aren't revoked."""
     names: dict[str, str | None] = field(default_factory=dict)
     """The task's name, by ID, as in `Revoked`."""
     unreleased: list[str] = field(default_factory=list)
@@ -45,20 +48,23 @@ async def revoke(
     is_relayed: bool = False,
     reports: bool = False,
     keep_s: int | None = None,
+    earliest_s: float = 0,
 ) -> Revocation:
     """Revoke calls by their IDs or stamps. `Revoke` describes the options."""
     signal = signal[: revocations.SIGNAL_CHARS_MAX]
     if not channel.capabilities.is_leveret:
         if not is_relayed:
-            await revocation_fallback.announce(channel, ids, stamps, signal)
-        return Revocation(is_stored=False)
-    revocation = Revocation(is_stored=True)
+            await revocation_fallback.announce(channel, ids, stamps, signal, earliest_s)
+        return Revocation(is_stored=False, revoked_s=earliest_s)
+    revocation = Revocation(is_stored=True, revoked_s=earliest_s)
+    new_request = partial(
+        revocations.Revoke, is_relayed=is_relayed, signal=signal, earliest_s=earliest_s
+    )
     possible_ids = [id_ for id_ in ids if is_valid_id(id_)]
     for part in split_keys(channel, possible_ids):
-        request = revocations.Revoke(
-            part, is_relayed=is_relayed, signal=signal, reports=reports, keep_s=keep_s
-        )
+        request = new_request(part, reports=reports, keep_s=keep_s)
         reply = await channel.request(request, revocations.Revoked)
+        revocation.revoked_s = max(revocation.revoked_s, reply.revoked_s)
         revocation.names.update(zip(part, reply.names, strict=True))
         if reply.is_reported:
             revocation.reported.update(part)
@@ -68,8 +74,9 @@ async def revoke(
         text = json.dumps(some, default=str)
         if len(text) > channel.payload_max - _REQUEST_OVERHEAD_BYTES:
             continue  # no call has room for such a stamp in its headers
-        request = revocations.Revoke(stamps=text, is_relayed=is_relayed, signal=signal)
-        if not (await channel.request(request, revocations.Revoked)).is_released:
+        reply = await channel.request(new_request(stamps=text), revocations.Revoked)
+        revocation.revoked_s = max(revocation.revoked_s, reply.revoked_s)
+        if not reply.is_released:
             revocation.unreleased += stamp_keys(some)
     return revocation
 

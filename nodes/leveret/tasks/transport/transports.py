@@ -13,6 +13,7 @@ from typing import Final, Protocol
 
 from leveret.client.base_connection import blocked_note
 from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.client.broker_clock import BrokerClock
 from leveret.client.loops import current_loop
 from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.protocol.deadlines import REQUESTS_MIN_S, Deadline
@@ -116,6 +117,13 @@ class Transports:
             return True
         opened = self.opened
         return opened is not None and opened.is_reconnecting
+
+    @property
+    def broker_clock(self) -> BrokerClock | None:
+        """The cluster's time, if a transport has logged in to a node that tells it."""
+        transport = self.opened or self._blocking
+        connection = transport._connection if transport else None
+        return connection._core.broker_clock if connection else None
 
     def alarm_note(self) -> str:
         """Return the sentence to add to a timeout's error during an alarm, if there is one."""

@@ -86,7 +86,7 @@ class Admission:
         elif action is Action.LOOK_UP:
             facts.has_finished = await self._ownership.has_finished(attempt)
         elif action is Action.CHECK_REVOKED:
-            facts.is_revoked = await self._worker.revocations.includes(request, delivery)
+            facts.is_revoked = await self._worker.revocations.includes(request)
             facts.has_checked_revoked = True
         elif await postpone(
             self._transport,

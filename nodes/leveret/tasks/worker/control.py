@@ -27,7 +27,7 @@ from leveret.amqp.system_queues import system_mark
 from leveret.client import Channel, Message, lowlevel
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.task_protocol.ids import id_text, new_id
-from leveret.task_protocol.revocations import STORED
+from leveret.task_protocol.revocations import STORED, revocation_time
 from leveret.tasks.control import accepted, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
@@ -384,7 +384,8 @@ def hello(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Exchange revoked task IDs with another worker."""
     if arguments.get("from_node") == worker.hostname:
         return NO_REPLY
-    worker.registry.revoke(arguments.get("revoked") or ())
+    known = worker.registry.revoked  # these keep their times
+    worker.registry.revoke([id_ for id_ in arguments.get("revoked") or () if id_ not in known])
     return {"revoked": dict(worker.registry.revoked), "clock": worker.events.clock.forward()}
 
 
@@ -396,10 +397,11 @@ def _as_id_list(ids: Any) -> list[str]:
     return [id_text(id_) for id_ in ([ids] if isinstance(ids, str | UUID) else ids or ())]
 
 
-def _termination(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return whether a request terminates tasks, and its signal."""
+def _revoke_options(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return whether a request terminates tasks, its signal and its time."""
+    revoked_s = revocation_time(arguments)
     signum = parse_signal(arguments.get("signal"))
-    return {"terminate": bool(arguments.get("terminate")), "signum": signum}
+    return {"terminate": bool(arguments.get("terminate")), "signum": signum, "revoked_s": revoked_s}
 
 
 def _relay(
@@ -415,7 +417,7 @@ def _relay(
 def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Revoke tasks, so that they don't run."""
     ids = _as_id_list(arguments.get("task_id"))
-    worker.registry.revoke(ids, **_termination(arguments))
+    worker.registry.revoke(ids, **_revoke_options(arguments))
     _relay(worker, ids, {}, arguments)
     return {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
 
@@ -424,7 +426,7 @@ def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
 def revoke_by_stamped_headers(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Revoke the tasks that have one of these stamps: NAME=VALUE."""
     stamps = stamps_of(arguments.get("headers"))
-    worker.registry.revoke_stamped(stamps, **_termination(arguments))
+    worker.registry.revoke_stamped(stamps, **_revoke_options(arguments))
     _relay(worker, [], stamps, arguments)
     ended = arguments.get("terminate") and worker.registry.take_terminated_count(stamps)
     what = f"{ended} running tasks ended" if ended else "but not terminated"

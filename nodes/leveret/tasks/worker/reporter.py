@@ -154,7 +154,7 @@ class ResultReporter:
     async def _pass_on_or_fail(self, call: ReceivedCall, delivery: Message) -> None:
         request = call.request
         is_expired = request.expires is not None and request.expires <= clock.now()
-        if is_expired or await self._worker.is_revoked(request, delivery):
+        if is_expired or await self._worker.is_revoked(request):
             revoked = revoked_result(REASON_EXPIRED if is_expired else "revoked")
             await self._report_result(call, revoked)
             await self._settle(request, delivery, Settlement.ACK, revoked)

@@ -10,7 +10,6 @@ from typing import Any
 
 import trio
 
-from leveret.client import Message
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import signals
 from leveret.tasks.app import App
@@ -127,7 +126,7 @@ class WorkerState:
             return own
         return own + self._processes.pids
 
-    async def is_revoked(self, request: Request, delivery: Message | None = None) -> bool:
+    async def is_revoked(self, request: Request) -> bool:
         """Return whether a call is revoked. Ask the broker if this worker can't tell.
 
         Raises:
@@ -135,9 +134,7 @@ class WorkerState:
         """
         stored = self.revocations
         return self.registry.is_revoked(request) or (
-            stored.can_match
-            and stored.may_include(request)
-            and await stored.includes(request, delivery)
+            stored.can_match and stored.may_include(request) and await stored.includes(request)
         )
 
     async def look_for_cancel(self, attempt: Attempt) -> None:
@@ -145,7 +142,7 @@ class WorkerState:
         claim = attempt.claim
         if not (claim.is_committed or claim.is_revoked or is_step(attempt.request)):
             with suppress(RequeueMessage):  # without an answer, the work that is done counts
-                if await self.is_revoked(attempt.request, attempt.delivery):
+                if await self.is_revoked(attempt.request):
                     claim.revoke()
 
     def reload(self, *_: object, **__: object) -> None:

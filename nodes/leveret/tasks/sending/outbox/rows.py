@@ -44,10 +44,10 @@ from leveret.tasks.protocol.batch import (
 from leveret.tasks.protocol.times import check_time
 from leveret.tasks.sending.canvas import leaf_tasks
 from leveret.tasks.sending.destinations import OutboxRow, destination_for
-from leveret.tasks.sending.earlier_cancels import note_call, revocable_keys
 from leveret.tasks.sending.labels import inherit_labels
 from leveret.tasks.sending.message_builder import send_after_publish
 from leveret.tasks.sending.option_checks import check_options
+from leveret.tasks.sending.own_ids import note_call_time
 from leveret.tasks.sending.planner import freeze
 from leveret.tasks.sending.signature import Signature, signature
 from leveret.tasks.sending.unique import UniqueKey
@@ -79,8 +79,6 @@ ROUTES_KEY: Final = "leveret_routes"
 ORDER_KEY: Final = "leveret_order"
 """Lets a query find the rows that have the same `ordered_by` key."""
 ORDER_PREFIX: Final = "ordered-by:"
-REVOCABLE_KEY: Final = "leveret_revocable"
-"""The `CallNote` of a call whose ID or stamp may have been revoked before it was made."""
 LEASE_KEY: Final = "leveret_lease"
 VHOST_KEY: Final = "leveret_vhost"
 CONTEXTS_MAX: Final = 1000
@@ -242,8 +240,7 @@ def serialize_call(
     result = freeze(call, app, None)
     if result is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
-    revocable = revocable_keys(app, call)
-    app._sender.cancels.check_own(revocable)
+    note_call_time(app, call)  # the messages of a draft are built again later
     row = OutboxRow(app, is_draft=True)
     try:
         batch, key = _build(app, call, row)
@@ -272,8 +269,6 @@ def serialize_call(
     stored[ROUTES_KEY] = route_markers(batch.messages)
     groups = ordered_groups(batch.messages)
     stored[ORDER_KEY] = order_markers(groups)
-    if note := note_call(revocable, batch, result):
-        stored[REVOCABLE_KEY] = note
     draft = None
     if None in row.skipped:  # a skipped task leaves `apply_after_commit` undecided
         stored[RESERVED_KEY] = process_tag()
@@ -377,7 +372,7 @@ def deserialize_call(text: str, app: App) -> Signature:
     call = serialization.decode(None, text.encode(), accept)
     for key in APP_KEY, MESSAGES_KEY, DRAFT_KEY, ID_KEY, RESERVED_KEY, STARTS_KEY, VHOST_KEY:
         call.pop(key, None)
-    for key in ROUTES_KEY, ORDER_KEY, LEASE_KEY, REVOCABLE_KEY:
+    for key in ROUTES_KEY, ORDER_KEY, LEASE_KEY:
         call.pop(key, None)
     if types := call.pop(TYPES_HEADER, None):
         call = serialization.decode(None, serialization.encode(call, "json").body, accept, types)

@@ -28,7 +28,6 @@ from leveret.tasks.protocol.batch import (
 )
 from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.sending.call_order import CommittedCall, sending_outbox
-from leveret.tasks.sending.earlier_cancels import CallNote, check_committed
 from leveret.tasks.sending.message_groups import GROUP_HEADER
 from leveret.tasks.sending.own_ids import numbers_in
 from leveret.tasks.sending.unique import send_unique
@@ -44,7 +43,6 @@ from .rows import (
     ID_KEY,
     MESSAGES_KEY,
     RESERVED_KEY,
-    REVOCABLE_KEY,
     Draft,
     Uncommitted,
     announce,
@@ -463,8 +461,6 @@ def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     batch.is_announced = True
     batch.is_committed = True
     batch.own_ids = numbers_in(batch)
-    note = CallNote(*stored[REVOCABLE_KEY]) if REVOCABLE_KEY in stored else None
-    check_committed(app, batch, note)
     if any(one.properties.reply_to == RESULT_STREAM for one in batch.messages):
         reply_to = app._results.reply_to()
         if reply_to and reply_to != RESULT_STREAM:

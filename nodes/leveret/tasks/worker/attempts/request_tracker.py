@@ -13,7 +13,7 @@ import trio
 from leveret.task_protocol import clock
 from leveret.task_protocol.revocations import applies, revocation_id, stamp_keys
 from leveret.task_protocol.work_reports import HANGING_TASK, RunningWork, WorkReport
-from leveret.tasks.protocol.message import CALLED_AT_HEADER, Request
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.sending.signature import as_list
 from leveret.tasks.stamps import are_revoked
 
@@ -114,12 +114,15 @@ class RequestTracker:
         signum: int = signal.SIGTERM,
         revoked_s: float | None = None,
     ) -> list[Attempt]:
-        """Revoke tasks by ID, and return their attempts. `terminate` stops those that run."""
+        """Revoke tasks by ID, and return their attempts. `terminate` stops those that run.
+
+        revoked_s: without it, the revocation reaches all calls that were made until now.
+        """
         matching: list[Attempt] = []
         for id_ in ids:
-            self.revoked[id_] = revoked_s or clock.now().timestamp()
-            self.revoked.move_to_end(id_)
-            matching += self._attempts.get(id_, ())
+            _remember(self.revoked, id_, revoked_s)
+            held = self._attempts.get(id_, ())
+            matching += (one for one in held if self._is_reached(one, revoked_s))
         for attempt in matching:
             attempt.revoke(terminate=terminate, signum=signum)
         while len(self.revoked) > REVOKED_IDS_MAX:
@@ -138,11 +141,11 @@ class RequestTracker:
         wanted = {name: as_list(value) for name, value in stamps.items()}
         known = self.revoked_stamps
         for key in stamp_keys(wanted):
-            known[key] = revoked_s or clock.now().timestamp()
-            known.move_to_end(key)
+            _remember(known, key, revoked_s)
         while len(known) > REVOKED_IDS_MAX:
             self.on_evicted(known.popitem(last=False)[0])
-        matching = [one for one in self if are_revoked(one.request.stamps, wanted)]
+        stamped = (one for one in self if are_revoked(one.request.stamps, wanted))
+        matching = [one for one in stamped if self._is_reached(one, revoked_s)]
         for attempt in matching:
             if terminate and attempt.phase is Phase.ACTIVE and attempt.terminate_signal is None:
                 self._terminated_stamps.append(attempt.request.stamps)
@@ -159,13 +162,19 @@ class RequestTracker:
 
     def is_revoked(self, request: Request) -> bool:
         """Return whether a task is revoked, by its ID or by a stamp."""
-        id_revoked_s = self.revoked.get(revocation_id(request.id, request.headers), 0)
-        stamp_revoked_s = 0.0
-        if self.revoked_stamps and request.stamps:
-            times = (self.revoked_stamps.get(key, 0) for key in stamp_keys(request.stamps))
-            stamp_revoked_s = max(times, default=0)
-        if not (id_revoked_s or stamp_revoked_s):
-            return False
-        written = (request.properties.get("application_headers") or {}).get(CALLED_AT_HEADER)
-        called_s = written if isinstance(written, int) else 0
-        return applies(request.id, id_revoked_s, called_s) or applies("", stamp_revoked_s, called_s)
+        id_ = revocation_id(request.id, request.headers)
+        if id_ in self.revoked and applies(id_, self.revoked[id_], request._called_s):
+            return True
+        return bool(self.revoked_stamps and request.stamps) and any(
+            applies(key, self.revoked_stamps.get(key, 0), request._called_s)
+            for key in stamp_keys(request.stamps)
+        )
+
+    def _is_reached(self, attempt: Attempt, revoked_s: float | None) -> bool:
+        """A call that was made after a revocation may get here before the news of that."""
+        return revoked_s is None or self.is_revoked(attempt.request)
+
+
+def _remember(times: OrderedDict[str, float], key: str, revoked_s: float | None) -> None:
+    times[key] = max(times.get(key, 0), revoked_s or clock.now().timestamp())
+    times.move_to_end(key)

@@ -15,7 +15,7 @@ from leveret.client import Channel, Message, Properties
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
 from leveret.task_protocol.results import FILTER_VALUE_HEADER
-from leveret.task_protocol.revocations import SIGNAL_HEADER, STAMPS_HEADER, STORED
+from leveret.task_protocol.revocations import SIGNAL_HEADER, STAMPS_HEADER, STORED, revocation_time
 from leveret.tasks.control import stamps_of
 from leveret.tasks.worker.attempts.mailbox import RevocationRead, WorkerMailbox
 from leveret.tasks.worker.attempts.poison_tasks import SUSPECTS_HEADER
@@ -105,7 +105,7 @@ def apply(worker: WorkerState, message: Message) -> list[trio.Event]:
     termination: dict[str, Any] = (
         {"terminate": True, "signum": parse_signal(signal)} if signal else {}
     )
-    revoked_s = message.properties.timestamp
+    revoked_s = revocation_time(headers)
     attempts = []
     try:
         if SUSPECTS_HEADER in headers:

@@ -17,13 +17,13 @@ from zlib import crc32
 
 import trio
 
-from leveret.client import ClientError, Message
+from leveret.client import ClientError
 from leveret.extensions import revocations
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import timestamp_of
-from leveret.task_protocol.revocations import applies, revocation_id, stamp_keys
+from leveret.task_protocol.revocations import CALLED_AT_HEADER, applies, revocation_id, stamp_keys
 from leveret.tasks import states
-from leveret.tasks.protocol.message import CALLED_AT_HEADER, Request
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.transport.async_transport import AsyncTransport
 from leveret.tasks.transport.revocations import is_valid_id, look_up, release, revoke, split_keys
@@ -100,7 +100,7 @@ class StoredRevocations:
             bool(request.stamps) and any(map(self._filter.matches, stamp_keys(request.stamps)))
         )
 
-    async def includes(self, request: Request, delivery: Message | None) -> bool:
+    async def includes(self, request: Request) -> bool:
         """Ask the broker whether a call is revoked.
 
         Raises:
@@ -111,10 +111,11 @@ class StoredRevocations:
         if times is None:
             raise RequeueMessage
         id_revoked_s, *stamps_revoked_s = times
-        called_s = _call_time(request, delivery)
-        if applies(request.id, id_revoked_s, called_s or 0):
+        called_s = _call_time(request)
+        if applies(id_, id_revoked_s, called_s):
             return True
-        return applies("", max(stamps_revoked_s, default=0), called_s or clock.now().timestamp())
+        called_s = called_s or int(clock.now().timestamp())
+        return applies("", max(stamps_revoked_s, default=0), called_s)
 
     async def _read_times(self, calls: set[tuple[str, ...]]) -> dict[tuple[str, ...], list[float]]:
         with lookup_channel(self._transport) as opened:
@@ -243,8 +244,7 @@ def _hash(key: str) -> int:
     return crc32(key.encode(errors="replace"))
 
 
-def _call_time(request: Request, delivery: Message | None) -> float | None:
+def _call_time(request: Request) -> float | None:
     """Return when a call was made, or the first call that has led to it, if that is known."""
-    if delivery is not None and isinstance(called_s := delivery.headers.get(CALLED_AT_HEADER), int):
-        return called_s
-    return timestamp_of(str(request.root_id)) or timestamp_of(request.id)
+    rough_s = timestamp_of(str(request.root_id)) or timestamp_of(request.id)
+    return request._called_s or (int(rough_s) if rough_s else None)

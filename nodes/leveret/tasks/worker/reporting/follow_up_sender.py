@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.revocations import CALLED_AT_HEADER
 from leveret.tasks import states
 from leveret.tasks.exceptions import ChordError, Retry
 from leveret.tasks.execution import follow_ups
@@ -155,9 +156,8 @@ class FollowUpSender:
             follow_ups.next_attempt_batch, self._app, request, predicate
         )
         refresh_delays(batch.messages)
-        received = request.properties.get("application_headers") or {}
         for outgoing in batch.messages:
             limit_blocking_delay(headers := outgoing.properties.headers or {})
-            if message.CALLED_AT_HEADER in received:
-                headers[message.CALLED_AT_HEADER] = received[message.CALLED_AT_HEADER]
+            if called_s := request._called_s:
+                headers[CALLED_AT_HEADER] = called_s
         return batch
