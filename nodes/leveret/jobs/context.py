@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -14,9 +13,7 @@ from leveret.node.operations.context import CoreContext
 from leveret.task_protocol.histories.history import History
 
 if TYPE_CHECKING:
-    from leveret.catalog.model import Queue
-
-    from .index.call_index import CallIndex, DeletedCall
+    from .index.call_index import CallIndex
     from .index.task_index import StepTaskIndex
     from .index.task_queues import TaskQueues
 
@@ -79,11 +76,5 @@ class JobContext(CoreContext):
     cancelled_runs: RunRequests = field(default_factory=RunRequests)
     """The runs whose wake-ups should overtake the others, in the queues that this node leads."""
     calls: CallIndex
-    end_deleted_calls: Callable[[Queue, Sequence[DeletedCall]], Awaitable[None]]
-    """Stores an end for calls whose messages an operator has deleted from a queue."""
-    delete_records: Callable[[Queue, Sequence[DeletedCall]], Awaitable[None]]
-    """Deletes the output and the log of such calls, if they had failed."""
-    withdrawing_signals: Callable[[Queue], AbstractAsyncContextManager[None]]
-    """Takes a run's unread signals off the failed calls, after a block that continues the run."""
     expiring_runs: dict[tuple[str, str], set[str]] = field(default_factory=dict)
     """The failed runs that will soon be deleted, by vhost and wake-up queue."""

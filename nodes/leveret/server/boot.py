@@ -38,24 +38,10 @@ from leveret.broker.queues.logs.spill import SpillStore
 from leveret.broker.routing.router import RouterRegistry
 from leveret.broker.tracing.spans import SpanCollector
 from leveret.consensus import Replicas, SafetyViolation
-from leveret.jobs.calls.abandoned_chords import ChordCleaner
-from leveret.jobs.calls.discarded_records import delete_records
 from leveret.jobs.index.call_index import CallIndex
 from leveret.jobs.index.task_index import StepTaskIndex
 from leveret.jobs.index.task_queues import TaskQueues
-from leveret.jobs.limits.requests import serve_task_limits
-from leveret.jobs.periodic_tasks import serve_periodic_tasks
-from leveret.jobs.revocations.confirmation import report_when_confirmed
-from leveret.jobs.revocations.deleted_calls import end_calls
-from leveret.jobs.revocations.requests import serve_revocations
-from leveret.jobs.unique_keys.requests import ClusterKeyInspector
-from leveret.jobs.workflows.admission import RunAdmission
-from leveret.jobs.workflows.cleaner import RunCleaner
-from leveret.jobs.workflows.expiry import is_replaceable_run
-from leveret.jobs.workflows.kept_signals import withdrawing_signals
-from leveret.jobs.workflows.revoked_steps import serve_revoked_steps
-from leveret.jobs.workflows.run_states import RunStateReader
-from leveret.jobs.workflows.watchdog import RunWatchdog
+from leveret.jobs.service import JobService
 from leveret.links.manager import LinkManager
 from leveret.management.amqp10_management import handle_management_request
 from leveret.management.control_socket import ControlServer
@@ -446,8 +432,7 @@ async def _run_broker(
             context.has_run_before = has_run_before
             register_operations(operations, context, (OPERATIONS | JOB_OPERATIONS).values())
             operations.auditor = OperationAuditor(context).run
-            services.serve_periodic_tasks = partial(serve_periodic_tasks, operations)
-            services.serve_task_limits = partial(serve_task_limits, context, operations)
+            services.jobs = jobs = JobService(context, operations)
             is_managed = stack.environment.has_control_socket or bool(stack.environment.management)
             if is_managed:
                 services.audit.open(stack.disk)
@@ -509,12 +494,7 @@ async def _run_broker(
                 await listeners.serve(nursery)
                 nursery.start_soon(context.processors.run)
                 nursery.start_soon(context.links.run)
-                nursery.start_soon(RunWatchdog(context).run)
-                nursery.start_soon(RunCleaner(context).run)
-                nursery.start_soon(RunAdmission(context).run)
-                nursery.start_soon(ChordCleaner(context).run)
-                nursery.start_soon(serve_revoked_steps, context)
-                nursery.start_soon(report_when_confirmed, context)
+                jobs.start(nursery)
                 if is_managed:
                     services.audit.submit_loaded()
                 if stack.environment.has_control_socket or context.endpoints.management:
@@ -750,15 +730,8 @@ def _build_context(
         task_queues=(task_queues := TaskQueues(services)),
         step_tasks=StepTaskIndex(services, task_queues),
         calls=CallIndex(services, task_queues),
-        end_deleted_calls=lambda queue, calls: end_calls(context, queue, calls),
-        delete_records=lambda queue, calls: delete_records(context, queue, calls),
-        withdrawing_signals=lambda run: withdrawing_signals(context, run),
         endpoints=endpoints,
     )
-    services.serve_revocations = partial(serve_revocations, context)
-    services.key_inspector = ClusterKeyInspector(context)
-    services.is_replaceable_run = partial(is_replaceable_run, context)
-    services.read_run_state = RunStateReader(context)
     return context
 
 

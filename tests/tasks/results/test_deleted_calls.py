@@ -30,13 +30,13 @@ from tests.support.management.failed_calls import CALLS, KEPT, Mailer, add_user,
 def contexts(monkeypatch):
     """The contexts of the nodes that start after this fixture."""
     contexts = []
-    inspector = boot.ClusterKeyInspector
+    service = boot.JobService
 
-    def note(context):
+    def note(context, operations):
         contexts.append(context)
-        return inspector(context)
+        return service(context, operations)
 
-    monkeypatch.setattr(boot, "ClusterKeyInspector", note)
+    monkeypatch.setattr(boot, "JobService", note)
     return contexts
 
 

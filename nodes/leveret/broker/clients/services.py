@@ -21,7 +21,6 @@ from leveret.broker.connection_counts import ConnectionCounts
 from leveret.broker.direct_reply_to import RETURN_QUEUE, ReplyRouter
 from leveret.broker.directory import ActorDirectory
 from leveret.broker.exchange import ExchangeActor, RoutingState
-from leveret.broker.key_records import KeyInspector
 from leveret.broker.policies.system_queues import declared_kind
 from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.drops import RecentDrops
@@ -48,9 +47,7 @@ from .counters import NodeCounters
 from .deletion_notices import DeletionNotices
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
-
-    import trio
+    from collections.abc import Callable, Mapping
 
     from leveret.actors import Supervisor, TimerWheel
     from leveret.broker.access import AccessControl
@@ -62,11 +59,8 @@ if TYPE_CHECKING:
     from leveret.broker.routing.router import RouterRegistry
     from leveret.broker.tracing.spans import SpanCollector
     from leveret.catalog import Catalog
-    from leveret.extensions import revocations, task_limits
-    from leveret.extensions.periodic_tasks import ManagePeriodicTask, PeriodicTaskReply
-    from leveret.extensions.run_states import GetRunState, RunState
 
-    from .session import Session
+    from .jobs import Jobs
 
 
 CATALOG_ENTRIES_PER_THING: Final = 5
@@ -97,8 +91,7 @@ class BrokerServices:
         "drops",
         "events",
         "firehose",
-        "is_replaceable_run",
-        "key_inspector",
+        "jobs",
         "lapses",
         "last_messages",
         "links",
@@ -112,14 +105,10 @@ class BrokerServices:
         "queue_context",
         "queues_without_histories",
         "random_bytes",
-        "read_run_state",
         "reconnections",
         "recorder",
         "reply_router",
         "routers",
-        "serve_periodic_tasks",
-        "serve_revocations",
-        "serve_task_limits",
         "sync_barrier",
         "system_publisher",
         "system_queues",
@@ -127,6 +116,9 @@ class BrokerServices:
         "timers",
         "workers",
     )
+
+    jobs: Jobs
+    """It is built on these services, so the node sets it afterwards, before it serves clients."""
 
     def __init__(
         self,
@@ -166,12 +158,6 @@ class BrokerServices:
         """
         self.directory = directory = ActorDirectory(self, supervisor)
         self.access = access
-        self.is_replaceable_run: Callable[[Queue, object], Awaitable[bool]] | None = None
-        """Asks whether a failed run has given up its ID. The node sets it, like the next one."""
-        self.read_run_state: Callable[[Queue, GetRunState], Awaitable[RunState | None]] | None = (
-            None
-        )
-        """Asks the leader of a run's history. The node sets it before it serves clients."""
         self.random_bytes = random_bytes
         self.consumer_timeout_ms = consumer_timeout_ms
         self.sync_barrier = SyncBarrier() if sync_barrier is None else sync_barrier
@@ -238,21 +224,6 @@ class BrokerServices:
         self.last_messages = LastMessageReader(node, links, self.logs.shards)
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
         self.next_consumer_number = itertools.count(1).__next__
-        self.serve_periodic_tasks: (
-            Callable[[Session, ManagePeriodicTask], Awaitable[PeriodicTaskReply]] | None
-        ) = None
-        """Runs an operation for a client. The node sets it, like the next ones."""
-        self.serve_task_limits: (
-            Callable[
-                [Session, task_limits.Request, trio.CancelScope], Awaitable[task_limits.LimitsReply]
-            ]
-            | None
-        ) = None
-        self.serve_revocations: (
-            Callable[[str, revocations.Request], Awaitable[revocations.Reply]] | None
-        ) = None
-        """Gets a virtual host and a request. The node sets it, because this needs all nodes."""
-        self.key_inspector: KeyInspector | None = None
         self.accepts_confirmed_acks = True
         self.pending_confirmed_acks = 0
         """The number of consumer acknowledgements that will be confirmed once they are

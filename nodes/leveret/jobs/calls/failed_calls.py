@@ -15,6 +15,7 @@ from leveret.node.operations.operation import node_operation
 from leveret.task_protocol.labels import Labels
 
 from .batches import BATCH_TIME_LIMIT_S, BatchResult, Cursor
+from .discarded_records import delete_records
 from .failure_records import FailedCall, FailureFilter, FailureGroup, FailureMatcher
 from .removal import discard_local_messages, move_local_messages
 
@@ -91,7 +92,7 @@ async def remove_local_failures(
         if destination is None:
             deletion = await discard_local_messages(context, uid, sequences)
             if queue is not None and deletes_records:
-                await context.delete_records(queue, deletion.calls)
+                await delete_records(context, queue, deletion.calls)
             count = deletion.messages
         else:
             moved = await move_local_messages(

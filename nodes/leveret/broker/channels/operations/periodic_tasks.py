@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from leveret.actors.eager import require_task
-from leveret.amqp import errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,8 +17,6 @@ async def handle_request(
     channel: ChannelState, request: ManagePeriodicTask
 ) -> Callable[[], PeriodicTaskReply]:
     """Run the operation as the channel's user. It checks the permissions itself."""
-    if (serve := channel.services.serve_periodic_tasks) is None:
-        raise errors.precondition_failed("this node manages no periodic tasks")
     await require_task()
-    reply = await serve(channel.connection.session, request)
+    reply = await channel.services.jobs.serve_periodic_tasks(channel.connection.session, request)
     return lambda: reply

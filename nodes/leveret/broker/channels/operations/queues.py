@@ -178,10 +178,10 @@ async def _is_left_behind(
 ) -> bool:
     """Return whether a reconnected client or a new run needs a new queue in place of `queue`."""
     services = channel.services
-    if services.is_replaceable_run and services.system_queues.get(queue.uid) == "history":
+    if services.system_queues.get(queue.uid) == "history":
         await check_permission(channel, "queue", queue.name, "configure")
         replacing_id = arguments.get(START_ARGUMENT) if arguments.get(REPLACES_ARGUMENT) else None
-        return await services.is_replaceable_run(queue, replacing_id)
+        return await services.jobs.is_replaceable_run(queue, replacing_id)
     session = channel.connection.session
     if session.login_count < 2:
         return False

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from leveret.actors.eager import require_task
-from leveret.amqp import errors
 from leveret.extensions import revocations
 from leveret.task_protocol.names import REVOCATION_STREAM
 
@@ -41,7 +40,4 @@ async def serve_revocations(
 
     await permissions.settle(check)
     await sync_catalog(channel)
-    operation = channel.services.serve_revocations
-    if operation is None:
-        raise errors.precondition_failed("this node serves no revocations")
-    return await operation(channel.vhost, request)
+    return await channel.services.jobs.serve_revocations(channel.vhost, request)

@@ -32,15 +32,13 @@ async def handle_request(channel: ChannelState, request: GetRunState) -> Callabl
             raise
         # A user who may signal a run must learn that it has ended.
         await check_permission(channel, "queue", name, "write")
-    if services.read_run_state is None:
-        raise errors.precondition_failed("this node reports no states of runs")
     await require_task()
     deadline_s = trio.current_time() + REQUEST_TIMEOUT_S
     while True:
         queue = await find_queue(channel, name)
         if services.system_queues.get(queue.uid) != "history":
             raise errors.precondition_failed(f"queue '{name}' is not the history of a run")
-        if (state := await services.read_run_state(queue, request)) is not None:
+        if (state := await services.jobs.read_run_state(queue, request)) is not None:
             break
         if trio.current_time() >= deadline_s:
             raise errors.not_found(f"queue '{name}' in vhost '{queue.vhost}' has no leader")

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 import trio
 
 from leveret.actors.eager import require_task
-from leveret.amqp import errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,9 +17,9 @@ if TYPE_CHECKING:
 
 async def handle_request(channel: ChannelState, request: Request) -> Callable[[], LimitsReply]:
     """Serve the request as the channel's user. The service checks the permissions itself."""
-    if (serve := channel.services.serve_task_limits) is None:
-        raise errors.precondition_failed("this node manages no limits of tasks")
     channel.long_poll = long_poll = trio.CancelScope()
     await require_task()
-    reply = await serve(channel.connection.session, request, long_poll)
+    reply = await channel.services.jobs.serve_task_limits(
+        channel.connection.session, request, long_poll
+    )
     return lambda: reply

@@ -172,6 +172,4 @@ async def mark_for_reader(channel: ChannelState, name: str) -> None:
 
 async def _inspector(channel: ChannelState) -> KeyInspector:
     await require_task()
-    inspector = channel.services.key_inspector
-    assert inspector is not None, "the node sets it before it accepts clients"
-    return inspector
+    return channel.services.jobs.keys

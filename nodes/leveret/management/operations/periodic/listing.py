@@ -191,10 +191,9 @@ async def _reported_states(context: NodeContext, vhost: str, ids: list[str]) -> 
 
 async def _run_state(context: NodeContext, vhost: str, history: str) -> str | None:
     queue = context.catalog.model.queue(vhost, history)
-    read = context.services.read_run_state
-    if queue is None or read is None or not await may_use_queue(context, vhost, history, "read"):
+    if queue is None or not await may_use_queue(context, vhost, history, "read"):
         return None
-    found = await read(queue, GetRunState(history))
+    found = await context.services.jobs.read_run_state(queue, GetRunState(history))
     return None if found is None else found.state
 
 

@@ -22,6 +22,7 @@ from leveret.broker.queues.actions.operator_actions import (
 )
 from leveret.broker.queues.actions.peek import ListDelayed
 from leveret.catalog.model import Queue
+from leveret.jobs.calls.discarded_records import delete_records
 from leveret.jobs.calls.removal import (
     Deletion,
     MoveResult,
@@ -30,6 +31,7 @@ from leveret.jobs.calls.removal import (
     move_local_messages,
 )
 from leveret.jobs.index.call_index import DeletedCall
+from leveret.jobs.revocations.deleted_calls import end_calls
 from leveret.management.operations.access_rules import QueueAccess, check_tag
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall, bad_request
@@ -157,8 +159,8 @@ async def cancel_delayed(
     total = 0
     while True:
         done = await call_queue_leader(context, found, cancel_local_delayed, sequence=sequence)
-        await context.end_deleted_calls(found, done.calls)
-        await context.delete_records(found, done.calls)
+        await end_calls(context, found, done.calls)
+        await delete_records(context, found, done.calls)
         total += done.messages
         if done.messages < CANCEL_MESSAGES_MAX:
             break
@@ -232,8 +234,8 @@ async def discard_messages(
     _check_selection_size(sequences)
     found = await find_queue(context, vhost, queue, queue_id)
     done = await call_queue_leader(context, found, discard_local_messages, sequences=sequences)
-    await context.end_deleted_calls(found, done.calls)
-    await context.delete_records(found, done.calls)
+    await end_calls(context, found, done.calls)
+    await delete_records(context, found, done.calls)
     return DeletedCount(messages=done.messages)
 
 

@@ -14,7 +14,9 @@ from leveret.broker.queues.messages import GetCounts
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.model import Queue
 from leveret.jobs.calls.deleted_calls import begins_with_calls, read_calls
+from leveret.jobs.calls.discarded_records import delete_records
 from leveret.jobs.index.call_index import DeletedCall
+from leveret.jobs.revocations.deleted_calls import end_calls
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
@@ -124,8 +126,8 @@ async def purge_calls(
             done = f"{Count(total, 'messages')} {were(total)} deleted"
             text = f"{done}, then an error occurred: {error.text}"
             raise OperationError("unavailable", text, remedy=error.remedy) from None
-        await context.end_deleted_calls(queue, step.calls)
-        await context.delete_records(queue, step.calls)
+        await end_calls(context, queue, step.calls)
+        await delete_records(context, queue, step.calls)
         total += step.messages
         after = step.after
     return PurgeProgress(messages=total, has_more=after is not None)

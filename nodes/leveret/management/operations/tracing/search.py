@@ -12,7 +12,9 @@ import trio
 from leveret.broker.queues.actions.criteria import CriteriaMatcher, SearchCriteria
 from leveret.broker.queues.actions.peek import PEEK_BYTES_MAX, PEEK_MESSAGES_MAX, PeekedMessage
 from leveret.broker.queues.actions.search import SearchStep
+from leveret.jobs.calls.discarded_records import delete_records
 from leveret.jobs.calls.removal import discard_local_messages, move_local_messages
+from leveret.jobs.revocations.deleted_calls import end_calls
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.number_validation import parse_quantity
@@ -264,8 +266,8 @@ async def search_local_queue(
             deletion = await discard_local_messages(context, uid, sequences)
             changed += deletion.messages
             if queue is not None and revokes:
-                await context.end_deleted_calls(queue, deletion.calls)
-                await context.delete_records(queue, deletion.calls)
+                await end_calls(context, queue, deletion.calls)
+                await delete_records(context, queue, deletion.calls)
         elif sequences and destination is not None:
             moved = await move_local_messages(
                 context, uid, destination, len(sequences), sequences=sequences

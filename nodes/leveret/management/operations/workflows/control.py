@@ -17,6 +17,7 @@ from leveret.catalog.model import Queue
 from leveret.extensions.run_states import GetRunState
 from leveret.jobs.publishing import publish_records
 from leveret.jobs.workflows.history import PREVIEW_BYTES, load_history, read_history_messages
+from leveret.jobs.workflows.kept_signals import withdrawing_signals
 from leveret.jobs.workflows.step_revocation import revoke_steps
 from leveret.management.operations.access_rules import WorkflowRunAccess
 from leveret.management.operations.context import NodeContext
@@ -343,9 +344,8 @@ async def _find_open_run(
 ) -> Queue:
     """Return a run's history. An ended run passes only if it has the record `repeated_id`."""
     queue = await find_run(context, vhost, workflow, run)
-    assert context.services.read_run_state is not None
     # Not its listing, which lags behind the history.
-    known = await context.services.read_run_state(
+    known = await context.services.jobs.read_run_state(
         queue, GetRunState(queue.name, record_id=repeated_id)
     )
     if known is None:
@@ -415,7 +415,7 @@ async def send_to_run(context: NodeContext, queue: Queue, *sent: Record) -> None
         record.run = queue.name
     wakeups = names.wakeup_queue_name(names.split_history_queue_name(queue.name)[0])
     is_continued = any(isinstance(record, Retry | Reopen) for record in sent)
-    async with context.withdrawing_signals(queue) if is_continued else nullcontext():
+    async with withdrawing_signals(context, queue) if is_continued else nullcontext():
         await publish_records(context, queue.vhost, sent, queue.name, wakeups)
         if is_continued and await _has_expired(context, queue):
             raise OperationError("not_found", names.describe_missing_run(queue.name))

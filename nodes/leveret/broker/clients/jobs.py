@@ -1,0 +1,47 @@
+"""The one interface by which the broker reaches the package `jobs`, which lies above it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    import trio
+
+    from leveret.broker.clients.session import Session
+    from leveret.broker.key_records import KeyInspector
+    from leveret.catalog.model import Queue
+    from leveret.extensions import revocations, task_limits
+    from leveret.extensions.periodic_tasks import ManagePeriodicTask, PeriodicTaskReply
+    from leveret.extensions.run_states import GetRunState, RunState
+
+
+class Jobs(Protocol):
+    """Answers the questions about tasks and runs. Each of them may need other nodes.
+
+    A method that gets a `Session` checks its user's permissions. For the others, the caller does.
+    """
+
+    @property
+    def keys(self) -> KeyInspector:
+        """Answers the questions about unique keys."""
+
+    async def is_replaceable_run(self, history: Queue, replacing_id: object) -> bool:
+        """Return whether a failed run has given up its ID."""
+
+    async def read_run_state(self, history: Queue, request: GetRunState) -> RunState | None:
+        """Return a run's state, or None if its history has no leader now."""
+
+    async def serve_revocations(
+        self, vhost: str, request: revocations.Request
+    ) -> revocations.Reply:
+        """Store or look up revocations."""
+
+    async def serve_task_limits(
+        self, session: Session, request: task_limits.Request, long_poll: trio.CancelScope
+    ) -> task_limits.LimitsReply:
+        """Follow or change limits. Cancelling `long_poll` ends the wait for a change."""
+
+    async def serve_periodic_tasks(
+        self, session: Session, request: ManagePeriodicTask
+    ) -> PeriodicTaskReply:
+        """Show or change a periodic task."""

@@ -1,0 +1,71 @@
+"""Connects this package to a node: it answers the broker, and runs the background loops."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .calls.abandoned_chords import ChordCleaner
+from .limits.requests import serve_task_limits
+from .periodic_tasks import serve_periodic_tasks
+from .revocations.confirmation import report_when_confirmed
+from .revocations.requests import serve_revocations
+from .unique_keys.requests import ClusterKeyInspector
+from .workflows.admission import RunAdmission
+from .workflows.cleaner import RunCleaner
+from .workflows.expiry import is_replaceable_run
+from .workflows.revoked_steps import serve_revoked_steps
+from .workflows.run_states import RunStateReader
+from .workflows.watchdog import RunWatchdog
+
+if TYPE_CHECKING:
+    import trio
+
+    from leveret.broker.clients.session import Session
+    from leveret.catalog.model import Queue
+    from leveret.extensions import revocations, task_limits
+    from leveret.extensions.periodic_tasks import ManagePeriodicTask, PeriodicTaskReply
+    from leveret.extensions.run_states import GetRunState, RunState
+    from leveret.node.operations.table import OperationTable
+
+    from .context import JobContext
+
+
+class JobService:
+    """The node's `Jobs`. That interface, in `broker/clients/jobs.py`, describes the methods."""
+
+    def __init__(self, context: JobContext, operations: OperationTable) -> None:
+        self._context = context
+        self._operations = operations
+        self._read_run_state = RunStateReader(context)
+        self.keys = ClusterKeyInspector(context)
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Start the background loops, once the node has joined its cluster."""
+        context = self._context
+        nursery.start_soon(RunWatchdog(context).run)
+        nursery.start_soon(RunCleaner(context).run)
+        nursery.start_soon(RunAdmission(context).run)
+        nursery.start_soon(ChordCleaner(context).run)
+        nursery.start_soon(serve_revoked_steps, context)
+        nursery.start_soon(report_when_confirmed, context)
+
+    async def is_replaceable_run(self, history: Queue, replacing_id: object) -> bool:
+        return await is_replaceable_run(self._context, history, replacing_id)
+
+    async def read_run_state(self, history: Queue, request: GetRunState) -> RunState | None:
+        return await self._read_run_state(history, request)
+
+    async def serve_revocations(
+        self, vhost: str, request: revocations.Request
+    ) -> revocations.Reply:
+        return await serve_revocations(self._context, vhost, request)
+
+    async def serve_task_limits(
+        self, session: Session, request: task_limits.Request, long_poll: trio.CancelScope
+    ) -> task_limits.LimitsReply:
+        return await serve_task_limits(self._context, self._operations, session, request, long_poll)
+
+    async def serve_periodic_tasks(
+        self, session: Session, request: ManagePeriodicTask
+    ) -> PeriodicTaskReply:
+        return await serve_periodic_tasks(self._operations, session, request)
