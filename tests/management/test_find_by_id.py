@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from leveret.jobs.calls import places as call_places
+from leveret.jobs import search
 from leveret.jobs.workflows import revoked_steps
 from leveret.node.operations.table import SUPERUSER
 from leveret.testing.tasks import worker
@@ -69,7 +69,7 @@ async def test_an_incomplete_search_says_so_and_offers_no_second_call(
     async with managed() as here, worker(mailer.app, here.cluster.url):
         result = await mailer.mail.send("ann")
         await trio.sleep(2)
-        monkeypatch.setattr(call_places, "run_as_leader", never_ends)
+        monkeypatch.setattr(search, "run_as_leader", never_ends)
         call = await here.api.get(f"/api/tasks/%2F/{result.id}")
         found = await here.api.get(f"/api/ids/{result.id}")
     assert (False, False, False) == (

@@ -9,13 +9,14 @@ import pytest
 import trio
 
 from leveret.client import connect
-from leveret.jobs.index import task_queues
+from leveret.jobs.index import queue_index
 from leveret.jobs.workflows import waiting
 from leveret.management.operations.queues import contents
 from leveret.management.operations.sampling import queue_history
 from leveret.management.operations.workflows import runs
 from leveret.tasks import App
 from leveret.testing.tasks import worker
+from tests.support.calls import count_calls
 from tests.support.http_api import Api, managed
 from tests.support.management.workflows import RUNS
 
@@ -75,13 +76,6 @@ async def waits_of(api: Api) -> dict[str, list[tuple[str, str]]]:
         run["run"]: [(wait["kind"], wait["name"]) for wait in run["waits"]]
         for run in await api.get(RUNS, state="running")
     }
-
-
-def count_calls(monkeypatch, module: object, name: str) -> list[object]:
-    calls = []
-    original = getattr(module, name)
-    monkeypatch.setattr(module, name, lambda *args: calls.append(args) or original(*args))
-    return calls
 
 
 async def test_each_run_and_each_queue_says_what_it_waits_for() -> None:
@@ -204,7 +198,7 @@ async def test_a_new_queue_counts_its_first_calls_and_an_idle_one_keeps_no_sampl
 
 async def test_a_backlog_is_gone_when_its_rate_says_and_costs_no_reads(monkeypatch) -> None:
     app = studio(worker_prefetch_multiplier=1)
-    first_reads = count_calls(monkeypatch, task_queues, "read_record")
+    first_reads = count_calls(monkeypatch, queue_index, "read_headers")
     age_reads = count_calls(monkeypatch, contents, "read_message")
     async with managed() as here, worker(app, here.cluster.url, concurrency=1, heartbeats=True):
         await rows_of(here.api)

@@ -9,7 +9,7 @@ from urllib.parse import quote
 import pytest
 import trio
 
-from leveret.jobs.workflows import expiry, leftovers, wakeup_index
+from leveret.jobs.workflows import expiry, leftovers, wakeups
 from leveret.task_protocol.histories import retention
 from leveret.tasks import App, chord
 from leveret.tasks.workflows import UnknownRun
@@ -26,7 +26,7 @@ WITH_WORKER = pytest.mark.parametrize("has_worker", [True, False])
 def _short_month(monkeypatch):
     monkeypatch.setattr(retention, "FAILED_KEEP_MS", 100_000)
     monkeypatch.setattr(leftovers, "FAILED_KEEP_MS", 100_000)
-    for module in (leftovers, wakeup_index):
+    for module in (leftovers, wakeups):
         monkeypatch.setattr(module, "WARNING_MS", 30_000)
 
 

@@ -8,6 +8,7 @@ from urllib.parse import quote
 import pytest
 import trio
 
+from leveret.client import connect
 from leveret.jobs.workflows import watchdog
 from leveret.tasks import App
 from leveret.tasks.workflows import UnknownRun
@@ -347,3 +348,17 @@ async def test_busy_runs_take_turns_within_a_budget(autojump_clock, monkeypatch)
             await working.start_async(str(number))
         await trio.sleep(90)
     assert 3 < len(read) == len(set(read)) < 10
+
+
+async def test_a_step_behind_an_ordinary_message_pauses_no_run(autojump_clock) -> None:
+    office = Office()
+    async with managed() as here, worker(office.app, here.cluster.url, queues=["celery"]):
+        async with connect(here.cluster.url) as client, client.channel() as channel:
+            await channel.declare_queue("reports")
+            await channel.publish({"hello": 1}, "reports")
+        call = await office.report.send()
+        await office.reporting.start_async("7")
+        await trio.sleep(60)
+
+        assert (await states(here.api))["reporting"].startswith("RUNNING")
+        assert "ready" == (await here.api.get(f"/api/tasks/%2F/{call.id}"))["place"]

@@ -49,3 +49,11 @@ def counting_lines(*paths: str) -> Iterator[Counter[str]]:
         yield lines
     finally:
         sys.settrace(before)
+
+
+def count_calls(monkeypatch, module: object, name: str) -> list[object]:
+    """Return a list that gets the arguments of each call of a module's function."""
+    calls = []
+    original = getattr(module, name)
+    monkeypatch.setattr(module, name, lambda *args: calls.append(args) or original(*args))
+    return calls

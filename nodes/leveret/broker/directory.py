@@ -91,8 +91,8 @@ class ActorDirectory:
         Each value is the creator, and the leader epoch in which it created the queue."""
         self.idle_listeners: list[Callable[[int], None]] = []
         """Each is called with the uid of a queue whose actor has stopped because it was idle."""
-        self.change_watches: dict[int, set[int]] = {}
-        """A watcher's set for each uid. The queue's next change on its leader adds the uid."""
+        self.change_listeners: list[Callable[[int, list[Effect]], None]] = []
+        """Each is called with the uid and the effects of a changed queue that this node leads."""
         self._quarantine_errors: dict[int, QueueFailed] = {}
         """The errors of the queues that are quarantined on this node, by uid."""
 
@@ -262,8 +262,8 @@ class ActorDirectory:
 
     def on_applied(self, uid: int, effects: list[Effect]) -> None:
         """Pass the effects of applied commands to their queue."""
-        if uid in self.change_watches:
-            self.change_watches.pop(uid).add(uid)
+        for listener in self.change_listeners:
+            listener(uid, effects)
         # This node leads the queue. Start its actor even if no local client uses it, because new
         # messages may exceed a limit or have a TTL.
         ref = self.queue(uid)
@@ -310,7 +310,6 @@ class ActorDirectory:
         self.actor_states.pop(uid, None)
         self.queue_users.pop(uid, None)
         self.sole_users.pop(uid, None)
-        self.change_watches.pop(uid, None)
         self._quarantine_errors.pop(uid, None)
         if ref is not None:
             tell(ref, QueueDeleted())

@@ -14,8 +14,6 @@ from leveret.task_protocol.histories.history import History
 
 if TYPE_CHECKING:
     from .index.call_index import CallIndex
-    from .index.task_index import StepTaskIndex
-    from .index.task_queues import TaskQueues
 
 
 class KnownRunState(NamedTuple):
@@ -68,8 +66,6 @@ class RunRequests:
 class JobContext(CoreContext):
     """A running node, with what it knows about calls and runs."""
 
-    task_queues: TaskQueues
-    step_tasks: StepTaskIndex
     run_states: OrderedDict[int, KnownRunState] = field(default_factory=OrderedDict)
     followed_runs: dict[int, FollowedRun] = field(default_factory=dict)
     runs_with_revocations: RunRequests = field(default_factory=RunRequests)

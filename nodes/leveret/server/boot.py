@@ -39,8 +39,6 @@ from leveret.broker.routing.router import RouterRegistry
 from leveret.broker.tracing.spans import SpanCollector
 from leveret.consensus import Replicas, SafetyViolation
 from leveret.jobs.index.call_index import CallIndex
-from leveret.jobs.index.task_index import StepTaskIndex
-from leveret.jobs.index.task_queues import TaskQueues
 from leveret.jobs.service import JobService
 from leveret.links.manager import LinkManager
 from leveret.management.amqp10_management import handle_management_request
@@ -727,9 +725,7 @@ def _build_context(
         exchange_rates=RateTracker(),
         client_rates=RateTracker(),
         queue_history=QueueStatsHistory(services),
-        task_queues=(task_queues := TaskQueues(services)),
-        step_tasks=StepTaskIndex(services, task_queues),
-        calls=CallIndex(services, task_queues),
+        calls=CallIndex(services),
         endpoints=endpoints,
     )
     return context

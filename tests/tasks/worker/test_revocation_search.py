@@ -6,11 +6,11 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.jobs.index import call_index, task_queues
+from leveret.jobs.index import call_index
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.transport.revocations import revoke
 from leveret.testing import cluster
-from tests.support.calls import counting_lines
+from tests.support.calls import count_calls, counting_lines
 
 QUEUES = [f"jobs-{number}" for number in range(6)]
 
@@ -46,7 +46,7 @@ async def test_a_revoke_costs_the_same_beside_many_queues(autojump_clock, others
             await trio.sleep(1)
             await is_found(channel, "first")  # It looks at each queue once.
             await send_call(channel, "jobs", waiting := f"waiting-{numbers}")
-            with counting_lines("/revocations/", "/operations/task_", "/call_index") as lines:
+            with counting_lines("/jobs/") as lines:
                 assert await is_found(channel, waiting)
                 assert not await is_found(channel, f"finished-{numbers}")
                 await revoke(OperationChannel(channel), stamps={"customer": "nobody"})
@@ -69,7 +69,7 @@ async def test_a_call_is_found_whatever_its_queue_was_before(
         assert not await is_found(channel, "empty")
         await channel.publish(b"reading", "jobs")
         await send_call(channel, "jobs", "second")
-        assert not await is_found(channel, "no task queue")
+        assert await is_found(channel, "second")
         await channel.ack_confirmed([await channel.get("jobs")])
         assert await is_found(channel, "second")
 
@@ -85,31 +85,31 @@ async def test_a_call_is_found_whatever_its_queue_was_before(
         await channel.ack_confirmed([await channel.get("jobs")])
 
 
-async def test_a_revoke_reads_no_queue_that_has_only_grown(autojump_clock):
+async def test_a_revoke_reads_an_ordinary_message_once(autojump_clock, monkeypatch):
+    reads = count_calls(monkeypatch, call_index, "read_call")
     async with open_channel() as (_, channel):
         await channel.declare_queue("readings")
-        for read_count in 1, 0, 0:
+        for _ in range(3):
             await channel.publish(b"reading", "readings")
-            with counting_lines("/queues/interfaces") as lines:
-                await is_found(channel, "finished")
-            assert read_count == bool(lines["read_record"])
+            await is_found(channel, "finished")
+            await is_found(channel, "finished too")
+    assert 3 == len(reads)
 
 
-@pytest.mark.parametrize("lost", [b"another call", b"no call"])
+@pytest.mark.parametrize("lost", [{"lost"}, set()], ids=["another call", "no call"])
 async def test_index_from_an_earlier_leader_hides_no_call(autojump_clock, monkeypatch, lost):
     async with open_channel() as (_, channel):
         await channel.declare_queue("jobs")
         await send_call(channel, "jobs", "waiting")
         shards = []
 
-        def read_lost(log, _):
+        def read_lost(queue, log, *_):
             shards.append(log)
-            return b'"task"' if lost == b"another call" else lost
+            return lost
 
         # An uncommitted message may be lost, and leave its number to another.
         with monkeypatch.context() as patch:
-            patch.setattr(task_queues, "read_record", read_lost)
-            patch.setattr(call_index, "keys_of", lambda _: ["lost"])
+            patch.setattr(call_index, "_read_keys", read_lost)
             assert not await is_found(channel, "lost")
         shards[0]._announce_role()
         await trio.sleep(1)

@@ -6,6 +6,8 @@ No timer can do that, because a chord's tasks may wait for any time.
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -16,13 +18,11 @@ from leveret.broker.arguments import decode_arguments
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.jobs.context import JobContext
-from leveret.jobs.index.task_index import ANY_GROUP
+from leveret.jobs.lookup import absent_groups
 from leveret.node.operations.catalog_access import change_catalog
 from leveret.node.operations.errors import OperationError
 from leveret.task_protocol.lifetimes import ABANDONED_S, CHORD_START_ARGUMENT
 from leveret.task_protocol.names import CHORD_BODY_SUFFIX, CHORD_QUEUE_PREFIX
-
-from .step_tasks import missing_tasks, running_groups
 
 log = logging.getLogger(__name__)
 
@@ -50,18 +50,11 @@ class ChordCleaner:
         context = self._context
         earlier = self._suspects
         self._suspects = set()
-        old = await self._old_chords()
-        if not old:
-            return
-        missing = await missing_tasks(context, [*map(_group_id, old), ANY_GROUP])
-        missing -= await running_groups(context)
-        for queue in old:
-            if not missing >= {_group_id(queue), ANY_GROUP}:
-                continue
+        for queue in await absent_chords(context, await self._old_chords(), counts_parked=True):
             state = context.services.queue_state(queue.uid)
             suspect = queue.uid, 0 if state is None else state.received_count
             self._suspects.add(suspect)
-            if suspect in earlier:  # A single search may miss a task that is just moving.
+            if suspect in earlier:  # A worker reports a task only after a while.
                 await change_catalog(context, DeleteQueue(queue.vhost, queue.name, queue.uid))
                 log.warning(
                     "deleted the abandoned chord %s in the virtual host %r: it is over %d days "
@@ -88,6 +81,21 @@ class ChordCleaner:
             async for queue in paced(chords)
             if self._began_s[queue.uid] + ABANDONED_S < now_s and services.logs.is_leader_of(queue)
         ]
+
+
+async def absent_chords(
+    context: JobContext, chords: Iterable[Queue], *, counts_parked: bool
+) -> list[Queue]:
+    """Return the queues of the chords whose remaining tasks don't exist."""
+    by_vhost = defaultdict[str, list[Queue]](list)
+    for queue in chords:
+        by_vhost[queue.vhost].append(queue)
+    absent: list[Queue] = []
+    for vhost, queues in by_vhost.items():
+        ids = set(map(_group_id, queues))
+        groups = await absent_groups(context, vhost, ids, counts_parked=counts_parked)
+        absent += (queue for queue in queues if _group_id(queue) in groups)
+    return absent
 
 
 def _group_id(queue: Queue) -> str:

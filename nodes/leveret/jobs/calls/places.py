@@ -3,28 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
 from typing import Final, Literal
 
 import msgspec
-import trio
 
 from leveret.actors import paced
-from leveret.amqp import Properties
-from leveret.amqp.errors import AmqpError
-from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
 from leveret.catalog.model import Queue
 from leveret.jobs.context import JobContext
+from leveret.jobs.search import Match, Searched, covers_all_queues, search_node
 from leveret.node.operations.cluster_wide import call_all_nodes
-from leveret.node.operations.errors import OperationError
-from leveret.node.operations.leaders import run_as_leader
 from leveret.node.operations.operation import node_operation
 from leveret.node.operations.permissions import may_use_queue
 from leveret.task_protocol import states
 from leveret.task_protocol.calls import REPR_LENGTH_MAX
-from leveret.task_protocol.enqueued import shown_name_in
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX, FAILURE_HEADER
-from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.labels import Labels, labels_in
 from leveret.task_protocol.outcomes import retry_count
 from leveret.task_protocol.result_reader import Report
@@ -32,9 +24,7 @@ from leveret.task_protocol.result_reader import Report
 from .failure_records import FailedCall, read_failure
 
 SEARCH_TIMEOUT_S: Final = 1.0
-"""A long queue takes several searches. Each continues the queue's index."""
 RPC_TIMEOUT_S: Final = 2.0
-STEP_MESSAGES: Final = 100
 
 Place = Literal["worker", "ready", "delayed", "failed", "dead letter"]
 _PLACES: Final[tuple[Place, ...]] = "worker", "ready", "delayed", "failed", "dead letter"
@@ -77,13 +67,10 @@ class CallMessage(msgspec.Struct, kw_only=True):
         return self.call_number < call_number and (bool(self.call_number) or not self.is_live)
 
 
-class FoundMessages(msgspec.Struct):
-    """The result of a search. A missing message proves nothing unless it `is_complete`."""
+class FoundMessages(Searched, msgspec.Struct):
+    """The messages that a search has found."""
 
     messages: list[CallMessage] = []
-    is_complete: bool = False
-    groups: list[int] = []
-    """In one node's reply, the Raft groups whose queues it has searched."""
 
     def by_id(self) -> dict[str, CallMessage]:
         """Return the message that counts for each call."""
@@ -126,16 +113,13 @@ async def find_messages(
         ids=list(ids),
         details=details,
     )
-    unsearched = {group.group_id for group in context.groups if group.group_id}
+    found.is_complete = covers_all_queues(context, vhost, replies)
     for reply in replies.values():
-        found.is_complete &= reply.is_complete
-        unsearched.difference_update(reply.groups)
         found.messages += [
             message
             async for message in paced(reply.messages)
             if await may_use_queue(context, vhost, message.queue, "read")
         ]
-    found.is_complete &= not unsearched
     return found
 
 
@@ -144,50 +128,35 @@ async def find_local_messages(
     context: JobContext, vhost: str, ids: list[str], *, details: bool
 ) -> FoundMessages:
     """Search the queues that this node leads."""
-    services = context.services
-    shards = services.logs.shards
-    found = FoundMessages(groups=[number for number, shard in shards.items() if shard.is_leader])
-    wanted = set(ids)
-    with trio.move_on_after(SEARCH_TIMEOUT_S), suppress(OperationError):
-        queues = await context.calls.find_queues(vhost, ids)
-        if details:
-            queues += await _failed_queues(context, vhost)
-        async for queue in paced(queues):
-            if queue.exclusive:  # Only its own connection may read it.
+    found = FoundMessages()
+    leaving = []
+
+    async def visit(queue: Queue, matches: list[Match]) -> None:
+        if queue.exclusive:  # Only its own connection may read it.
+            return
+        is_kept = context.services.system_queues.get(queue.uid) == "failed"
+        for match in matches:
+            if match.call.id not in match.keys:
                 continue
-            sequences = await context.calls.find(queue, ids)
-            is_kept = services.system_queues.get(queue.uid) == "failed"
-            for start in range(0, len(sequences), STEP_MESSAGES):
-                peek = PeekSequences(sequences[start : start + STEP_MESSAGES], body_bytes=0)
-                async for peeked in paced(await run_as_leader(context, queue.uid, peek)):
-                    with suppress(AmqpError):
-                        message = _describe(peeked, queue, is_kept=is_kept, details=details)
-                        if message is not None and message.id in wanted:
-                            found.messages.append(message)
-        found.is_complete = True
+            if message := _describe(match, queue, is_kept=is_kept, details=details):
+                found.messages.append(message)
+            else:
+                leaving.append(match)
+
+    await search_node(
+        context, vhost, ids, found, visit, timeout_s=SEARCH_TIMEOUT_S, with_failed=details
+    )
+    found.is_complete &= not leaving  # They may return, or be on their way to another queue.
     return found
 
 
-async def _failed_queues(context: JobContext, vhost: str) -> list[Queue]:
-    services = context.services
-    return [
-        queue
-        async for queue in paced(list(services.queues_without_histories.values()))
-        if queue.vhost == vhost
-        and services.system_queues.get(queue.uid) == "failed"
-        and services.logs.is_leader_of(queue)
-    ]
-
-
-def _describe(
-    peeked: PeekedMessage, queue: Queue, *, is_kept: bool, details: bool
-) -> CallMessage | None:
-    properties = Properties.decode(peeked.header)
-    headers = properties.headers or {}
-    if not headers.get("task") or peeked.place == "leaving":
+def _describe(match: Match, queue: Queue, *, is_kept: bool, details: bool) -> CallMessage | None:
+    peeked, call, _ = match
+    if peeked.place == "leaving":
         return None
+    headers = call.headers
     message = CallMessage(
-        id=str(headers.get("id")),
+        id=call.id,
         queue=queue.name,
         place="worker" if peeked.place == "unacknowledged" else peeked.place,
         sequence=peeked.sequence,
@@ -203,12 +172,11 @@ def _describe(
     elif is_elsewhere and message.place == "ready":
         message.place = "dead letter"
     if details:
-        message.task = shown_name_in(headers)[:REPR_LENGTH_MAX]
+        message.task = call.name[:REPR_LENGTH_MAX]
         message.args, message.kwargs = (
             str(headers.get(name) or "")[:REPR_LENGTH_MAX] for name in ("argsrepr", "kwargsrepr")
         )
         message.retries = retry_count(headers)
         message.labels = labels_in(headers)
-        if is_history_queue(properties.reply_to or ""):
-            message.history_queue = properties.reply_to or ""
+        message.history_queue = call.run
     return message

@@ -8,12 +8,12 @@ from leveret.amqp import Properties
 from leveret.broker.queues.actions.keys import ReadKeyHistory
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.jobs.context import JobContext
-from leveret.node.operations.leaders import call_queue_leader, run_as_leader
+from leveret.node.operations.leaders import call_queue_leader, pass_barrier, run_as_leader
 from leveret.node.operations.operation import node_operation
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report, ResultReader
 
-from .store import NewestHeaders, pass_barrier
+from .store import NewestHeaders
 
 
 @node_operation("node read_call_states")

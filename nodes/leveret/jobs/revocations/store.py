@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
-import trio
 
 from leveret.amqp import Properties
 from leveret.amqp.delivery import encode_record, encode_route
@@ -26,7 +25,7 @@ from leveret.catalog.commands import DeclareBuiltInQueue
 from leveret.extensions.revocations import Hashes
 from leveret.jobs.context import JobContext
 from leveret.node.operations.errors import OperationError
-from leveret.node.operations.leaders import call_queue_leader, run_as_leader
+from leveret.node.operations.leaders import call_queue_leader, pass_barrier, run_as_leader
 from leveret.node.operations.operation import node_operation
 from leveret.task_protocol.names import (
     RESULT_STREAM,
@@ -82,19 +81,6 @@ async def read_local_end(context: JobContext, uid: int) -> int:
     """Return where a stream ends that this node leads."""
     await pass_barrier(context, uid)
     return await run_as_leader(context, uid, ReadNextSequence())
-
-
-async def pass_barrier(context: JobContext, uid: int) -> None:
-    """Catch up with a queue's shard, or a deposed leader could miss a confirmed message."""
-    if (queue := context.catalog.model.queue_by_uid(uid)) is not None and queue.shard:
-        await catch_up(context, queue.shard)
-
-
-async def catch_up(context: JobContext, shard: int) -> None:
-    """Wait until this node has applied all that a shard has confirmed."""
-    passed = trio.Event()
-    context.services.logs.shards[shard].barrier(passed.set)
-    await passed.wait()
 
 
 async def read_newest(

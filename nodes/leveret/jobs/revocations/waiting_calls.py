@@ -6,16 +6,12 @@ A call that is missed here still doesn't start, because its revocation is stored
 from __future__ import annotations
 
 from collections.abc import Collection
-from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import Final, Literal
 
 import msgspec
 import trio
 
-from leveret.actors import paced
-from leveret.amqp import Properties
-from leveret.amqp.errors import AmqpError
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.queues.actions.move import (
     DestinationGone,
@@ -24,35 +20,33 @@ from leveret.broker.queues.actions.move import (
     MoveSelection,
 )
 from leveret.broker.queues.actions.operator_actions import ExemptMessages, LeaderBusy
-from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
+from leveret.broker.queues.actions.peek import PeekedMessage
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.extensions.resumption import digest_of
 from leveret.extensions.revocations import TIME_MAX_S
 from leveret.jobs.context import JobContext
-from leveret.jobs.index.call_index import keys_of
+from leveret.jobs.search import Match, Searched, covers_all_queues, led_groups, search_node
 from leveret.node.operations.cluster_wide import call_all_nodes
 from leveret.node.operations.errors import OperationError
-from leveret.node.operations.leaders import run_as_leader
+from leveret.node.operations.leaders import catch_up, run_as_leader
 from leveret.node.operations.operation import node_operation
-from leveret.task_protocol.enqueued import shown_name_in
-from leveret.task_protocol.histories.names import is_history_queue
+from leveret.task_protocol.calls import Call
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.task_protocol.revocations import CALLED_AT_HEADER, revocation_id
 
-from .store import CallMarks, RevocationStore, catch_up
+from .store import CallMarks, RevocationStore
 
 SEARCH_TIMEOUT_S: Final = 3.0
 RPC_TIMEOUT_S: Final = 4.0
-STEP_MESSAGES: Final = 250
 
 Mode = Literal["find", "release"]
 """With "release", a search also frees what the calls hold."""
 
 
-class FoundCalls(msgspec.Struct):
+class FoundCalls(Searched, msgspec.Struct):
     """The result of a search."""
 
     names: dict[str, str] = {}
@@ -75,9 +69,6 @@ class FoundCalls(msgspec.Struct):
     """Those of them that were delivered before, so a worker that is out of reach may run them."""
     has_held_locks: bool = False
     """Whether a worker has a call whose unique key isn't free yet."""
-    is_complete: bool = False
-    groups: list[int] = []
-    """In one node's reply, the Raft groups whose queues it has searched."""
 
     @property
     def is_released(self) -> bool:
@@ -100,7 +91,7 @@ async def find_calls(
         keys=list(keys),
         mode=mode,
     )
-    unsearched = {group.group_id for group in context.groups if group.group_id}
+    found.is_complete = covers_all_queues(context, vhost, replies)
     for reply in replies.values():
         found.names |= reply.names
         found.holders += reply.holders
@@ -114,9 +105,6 @@ async def find_calls(
         for id_, uids in reply.queues.items():
             found.queues.setdefault(id_, []).extend(uids)
         found.has_held_locks |= reply.has_held_locks
-        found.is_complete &= reply.is_complete
-        unsearched.difference_update(reply.groups)
-    found.is_complete &= not unsearched
     return found
 
 
@@ -125,59 +113,47 @@ async def find_local_calls(
     context: JobContext, vhost: str, keys: list[str], mode: Mode
 ) -> FoundCalls:
     """Search the task queues that this node leads."""
-    shards = context.services.logs.shards
-    found = FoundCalls(groups=[number for number, shard in shards.items() if shard.is_leader])
-    wanted = set(keys)
-    failures = 0
+    found = FoundCalls()
+    searches = cache(partial(_QueueSearch, context, found))
+
+    async def visit(queue: Queue, matches: list[Match]) -> None:
+        try:
+            await searches(queue).visit(matches, mode)
+        except (LeaderBusy, MoveInterrupted, DestinationGone) as error:
+            raise OperationError("unavailable", f'queue "{queue.name}" is busy') from error
+
     with trio.move_on_after(SEARCH_TIMEOUT_S):
         if mode == "find":  # an absence must be certain
-            for group in found.groups:
+            for group in led_groups(context):
                 await catch_up(context, group)
-        async for queue in paced(await context.calls.find_queues(vhost, keys)):
-            try:
-                await _QueueSearch(context, queue, wanted, found).run(mode)
-            except OperationError, LeaderBusy, MoveInterrupted, DestinationGone:
-                failures += 1
-        found.is_complete = not failures and all(shards[group].is_leader for group in found.groups)
+        await search_node(context, vhost, keys, found, visit, timeout_s=SEARCH_TIMEOUT_S)
     return found
 
 
 class _QueueSearch:
     """Searches one queue, and adds to `found`."""
 
-    def __init__(
-        self, context: JobContext, queue: Queue, keys: set[str], found: FoundCalls
-    ) -> None:
+    def __init__(self, context: JobContext, found: FoundCalls, queue: Queue) -> None:
         self._context = context
         self._queue = queue
-        self._keys = keys
         self._found = found
         features = context.services.queue_features(queue)
         self._is_limited = (features.max_length, features.max_length_bytes) != (None, None)
 
-    async def run(self, mode: Mode) -> None:
-        sequences = await self._context.calls.find(self._queue, self._keys)
-        for start in range(0, len(sequences), STEP_MESSAGES):
-            peek = PeekSequences(sequences[start : start + STEP_MESSAGES], body_bytes=0)
-            messages = await run_as_leader(self._context, self._queue.uid, peek)
-            calls = []
-            async for message in paced(messages):
-                with suppress(AmqpError):
-                    call = _Call(message)
-                    if call.name and self._keys.intersection(call.keys):
-                        self._record(call)
-                        calls.append(call)
-            if mode == "release":
-                await self._release(await self._without_later(calls))
+    async def visit(self, matches: list[Match], mode: Mode) -> None:
+        for message, call, _ in matches:
+            self._record(message, call)
+        if mode == "release":
+            await self._release(await self._without_later(matches))
 
     @cached_property
     def _announced_digests(self) -> set[bytes]:
         state = self._context.services.queue_state(self._queue.uid)
         return state.sessions.announced_digests() if state and state.sessions else set()
 
-    def _record(self, call: _Call) -> None:
+    def _record(self, message: PeekedMessage, call: Call) -> None:
         found = self._found
-        holder = call.message.holder
+        holder = message.holder
         found.names[call.id] = call.name
         if (
             isinstance(called_s := call.headers.get(CALLED_AT_HEADER), float)
@@ -185,37 +161,36 @@ class _QueueSearch:
         ):
             found.times[call.id] = max(called_s, found.times.get(call.id, 0))
         found.queues.setdefault(call.id, []).append(self._queue.uid)
-        if is_history_queue(call.reply_to):
+        if call.run:
             found.step_ids.append(call.id)
-            found.runs.append(call.reply_to)
+            found.runs.append(call.run)
             if (id_ := revocation_id(call.id, call.headers)) != call.id:
                 found.revocation_ids.append(id_)
-            is_waiting = call.message.place in {"ready", "delayed"}
+            is_waiting = message.place in {"ready", "delayed"}
             if is_waiting and digest_of(call.id) not in self._announced_digests:
                 found.waiting_ids.append(call.id)
-                if call.message.place == "ready" and call.message.redelivered:
+                if message.place == "ready" and message.redelivered:
                     found.returned_ids.append(call.id)
-        if call.message.place == "unacknowledged":
+        if message.place == "unacknowledged":
             found.holders.append((call.id, None if holder is None else holder[0]))
 
-    async def _without_later(self, calls: list[_Call]) -> list[_Call]:
+    async def _without_later(self, matches: list[Match]) -> list[Match]:
         """Leave out the calls that were made after their revocations."""
         timed = {
-            index: CallMarks(call.keys, called_s)
-            for index, call in enumerate(calls)
+            index: CallMarks(sorted(keys), called_s)
+            for index, (_, call, keys) in enumerate(matches)
             if isinstance(called_s := call.headers.get(CALLED_AT_HEADER), float)
         }
         reached = await RevocationStore(self._context, self._queue.vhost).find_reached(timed)
-        return [call for index, call in enumerate(calls) if index in reached or index not in timed]
+        return [one for index, one in enumerate(matches) if index in reached or index not in timed]
 
-    async def _release(self, calls: list[_Call]) -> None:
+    async def _release(self, matches: list[Match]) -> None:
         context = self._context
         uid = self._queue.uid
         to_exempt: list[int] = []
         to_deliver: list[int] = []
         async with trio.open_nursery() as nursery:
-            for call in calls:
-                message = call.message
+            for message, call, _ in matches:
                 lock = self._lock_of(call)
                 if message.place not in {"ready", "delayed"}:  # it may be running
                     self._found.has_held_locks |= lock is not None
@@ -237,7 +212,7 @@ class _QueueSearch:
                 moved = await run_as_leader(context, uid, move)
             to_deliver = to_deliver[moved.messages :] if moved.messages else []
 
-    def _lock_of(self, call: _Call) -> Queue | None:
+    def _lock_of(self, call: Call) -> Queue | None:
         """Return the queue of a call's unique key, unless another call holds the key."""
         name = str(call.headers.get(KEY_HEADER))
         lock = self._context.catalog.model.queue(self._queue.vhost, name)
@@ -252,18 +227,6 @@ class _QueueSearch:
             await self._context.catalog.change(command, SEARCH_TIMEOUT_S)
         except CatalogTimeout, ChangeRefused:
             self._found.has_held_locks = True
-
-
-class _Call:
-    def __init__(self, message: PeekedMessage) -> None:
-        self.message = message
-        self.keys = keys_of(message.header)
-        self.id = self.keys[0]
-        properties = Properties.decode(message.header)
-        self.headers = properties.headers or {}
-        self.reply_to = properties.reply_to or ""
-        is_own_id = self.headers.get("id") == self.id  # a caller can choose the correlation ID
-        self.name = shown_name_in(self.headers) if is_own_id else ""
 
 
 async def find_later(context: JobContext, vhost: str, found: FoundCalls) -> set[str]:

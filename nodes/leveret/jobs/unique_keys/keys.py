@@ -13,9 +13,7 @@ from typing import Final
 
 import trio
 
-from leveret.amqp import Properties
 from leveret.amqp.delivery import encode_record, encode_route
-from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.broker.key_records import KeyRecord, KeyUse, is_held_by
 from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
@@ -26,10 +24,10 @@ from leveret.catalog.model import Queue
 from leveret.extensions.resumption import digest_of
 from leveret.extensions.waiting_calls import CheckedKey, CheckKey
 from leveret.jobs.context import JobContext
-from leveret.jobs.revocations.store import pass_barrier
 from leveret.jobs.revocations.waiting_calls import find_calls
+from leveret.jobs.search import read_peeked_call
 from leveret.node.operations.errors import OperationError
-from leveret.node.operations.leaders import call_queue_leader, run_as_leader
+from leveret.node.operations.leaders import call_queue_leader, pass_barrier, run_as_leader
 from leveret.node.operations.operation import node_operation
 from leveret.task_protocol.locks import marker_properties
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
@@ -146,7 +144,9 @@ async def has_local_call(
     while (new := set(await context.calls.find(queue, [task_id])) - seen) or not is_current:
         seen |= new
         for message in await _peek_settled(context, uid, new):
-            if _is_live_call(context, message, task_id, counts_dead_letters=counts_dead_letters):
+            if _is_live_call(
+                context, queue, message, task_id, counts_dead_letters=counts_dead_letters
+            ):
                 return True
         await pass_barrier(context, uid)
         is_current = True
@@ -165,19 +165,25 @@ async def _peek_settled(context: JobContext, uid: int, sequences: set[int]) -> l
 
 
 def _is_live_call(
-    context: JobContext, message: PeekedMessage, task_id: str, *, counts_dead_letters: bool
+    context: JobContext,
+    queue: Queue,
+    message: PeekedMessage,
+    task_id: str,
+    *,
+    counts_dead_letters: bool,
 ) -> bool:
-    try:
-        headers = Properties.decode(message.header).headers or {}
-    except AmqpError:
-        return False
-    if headers.get("id") != task_id or ("x-death" in headers and not counts_dead_letters):
+    call = read_peeked_call(context, queue, message)
+    if (
+        call is None
+        or call.id != task_id
+        or ("x-death" in call.headers and not counts_dead_letters)
+    ):
         return False
     if message.place == "unacknowledged":
         return True
     now_ms = context.services.now_ms()
     with suppress(ValueError):  # it has no `expires`
-        if datetime.fromisoformat(str(headers.get("expires"))).timestamp() * 1000 <= now_ms:
+        if datetime.fromisoformat(str(call.headers.get("expires"))).timestamp() * 1000 <= now_ms:
             return False
     return not 0 < message.expires_ms <= now_ms
 

@@ -30,7 +30,7 @@ from .leftovers import Leftovers
 from .listed_state import listed_run_state
 from .lost_expiries import LostExpiries
 from .urgent_runs import UrgentRuns
-from .wakeup_index import STEP_MESSAGES, WakeupIndex
+from .wakeups import Wakeups
 
 log = logging.getLogger(__name__)
 
@@ -122,7 +122,7 @@ class RunCleaner:
             ):
                 workflow = known.get((queue.vhost, queue.name))
                 if workflow is None or workflow.index.state is not state:
-                    index = WakeupIndex(state, services.logs.log_for(queue))
+                    index = Wakeups(state, services.logs.log_for(queue))
                     workflow = _WorkflowCleaner(self._context, queue, index)
                 self._workflows[queue.vhost, queue.name] = workflow
         self._context.expiring_runs = {
@@ -145,7 +145,7 @@ class RunCleaner:
 class _WorkflowCleaner:
     """Chooses which runs of one workflow to check. Runs are named by their queues."""
 
-    def __init__(self, context: JobContext, queue: Queue, index: WakeupIndex) -> None:
+    def __init__(self, context: JobContext, queue: Queue, index: Wakeups) -> None:
         self.index = index
         self.expiring: set[str] = set()
         """The failed runs that will soon be deleted."""
@@ -168,7 +168,7 @@ class _WorkflowCleaner:
         """Work for a limited time, so that other workflows get a turn. Return if work is left."""
         if self.index.is_outdated:
             queue_log = self._context.services.logs.log_for(self._queue)
-            self.index = WakeupIndex(self.index.state, queue_log)
+            self.index = Wakeups(self.index.state, queue_log)
         await self._read_new_wakeups()
         with trio.move_on_after(BATCH_TIMEOUT_S), suppress(OperationError):
             await self.urgent.hurry(self.index)
@@ -193,7 +193,7 @@ class _WorkflowCleaner:
     async def _read_new_wakeups(self) -> None:
         model = self._context.catalog.model
         with_timers: dict[str, Queue] = {}
-        async for _ in paced(range(0, self.index.unread_count, STEP_MESSAGES)):
+        async for _ in paced(self.index.steps_until_read()):
             for wakeup in self.index.read_more():
                 self.urgent.on_wakeup(wakeup)
                 if (history := model.queue(self._queue.vhost, wakeup.run)) is None:

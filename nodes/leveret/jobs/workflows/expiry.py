@@ -14,10 +14,9 @@ from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.jobs.context import JobContext
 from leveret.jobs.publishing import publish_records
-from leveret.jobs.revocations.store import catch_up
 from leveret.node.operations.catalog_access import change_catalog
 from leveret.node.operations.errors import OperationError
-from leveret.node.operations.leaders import RETRY_DELAY_S, call_queue_leader
+from leveret.node.operations.leaders import RETRY_DELAY_S, call_queue_leader, catch_up
 from leveret.node.operations.operation import node_operation
 from leveret.task_protocol.histories import retention, run_states
 from leveret.task_protocol.histories.history import History

@@ -36,7 +36,7 @@ from leveret.task_protocol.names import RESULT_STREAM
 from .expiry import expire_run, find_obsolete_wakeups
 from .history import HistoryMessage, is_run
 from .listed_state import listed_run_state
-from .wakeup_index import WARNING_MS, WakeupIndex
+from .wakeups import WARNING_MS, Wakeups
 
 STEP_MESSAGES: Final = 250
 CONCURRENT_RUNS_MAX: Final = 16
@@ -54,7 +54,7 @@ class Leftovers:
     """
 
     def __init__(
-        self, context: JobContext, queue: Queue, index: WakeupIndex, expiring: set[str]
+        self, context: JobContext, queue: Queue, index: Wakeups, expiring: set[str]
     ) -> None:
         self._context = context
         self._queue = queue

@@ -16,7 +16,7 @@ from leveret.task_protocol.histories.records import Expiry, RenewExpiry
 
 from .expiry import renew_expiry
 from .history import is_run, read_local_record
-from .wakeup_index import WakeupIndex
+from .wakeups import Wakeups
 
 RUNS_PER_SWEEP: Final = 250
 
@@ -30,7 +30,7 @@ class LostExpiries:
         self._searched_drop_count: int | None = None
         self._runs: deque[Queue] = deque()
 
-    async def renew_some(self, index: WakeupIndex) -> None:
+    async def renew_some(self, index: Wakeups) -> None:
         """Send some of the missing expiries.
 
         Raises:
@@ -65,7 +65,7 @@ class LostExpiries:
                     suspects.append(run)
         return suspects
 
-    def _has_expiry(self, index: WakeupIndex, run: str) -> bool:
+    def _has_expiry(self, index: Wakeups, run: str) -> bool:
         for location in filter(None, map(index.state.locate, index.find(run))):
             wakeup = read_local_record(self._context, self._queue, location)
             if wakeup.run == run and isinstance(wakeup, Expiry | RenewExpiry):

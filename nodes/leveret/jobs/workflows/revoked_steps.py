@@ -21,9 +21,8 @@ import trio
 from leveret.amqp.errors import AmqpError
 from leveret.catalog.model import Queue
 from leveret.extensions.revocations import KEYS_MAX
-from leveret.jobs.calls.step_tasks import leased_tasks, missing_tasks
 from leveret.jobs.context import JobContext
-from leveret.jobs.index.task_index import FRESH_S
+from leveret.jobs.lookup import absent_calls, leased_calls
 from leveret.jobs.publishing import publish_records
 from leveret.jobs.revocations.confirmation import find_unconfirmed
 from leveret.jobs.revocations.store import RevocationStore
@@ -163,21 +162,21 @@ async def _hurry(context: JobContext, vhost: str, runs: list[str]) -> None:
 async def _find_unstartable(context: JobContext, vhost: str, steps: dict[str, _Step]) -> set[str]:
     """Return the revoked tasks that aren't running, and that no worker can start any more."""
     found = await find_calls(context, vhost, steps, "find")
-    if not (keys := await _find_idle(context, steps, found)):
+    if not (keys := await _find_idle(context, vhost, steps, found)):
         return set()
     # A revocation may be stored, but not yet announced.
     store = RevocationStore(context, vhost)
     start = await store.end_of_announcements()
     await store.announce(keys, stamps={}, signal="")
     keys.difference_update(await find_unconfirmed(context, vhost, keys, found, start))
-    if not keys <= found.queues.keys():  # It may just have replaced itself with a chain.
-        await trio.sleep(FRESH_S)
     confirmed = {key: steps[key] for key in keys}
     found = await find_calls(context, vhost, confirmed, "find")
-    return await _find_idle(context, confirmed, found)
+    return await _find_idle(context, vhost, confirmed, found)
 
 
-async def _find_idle(context: JobContext, steps: dict[str, _Step], found: FoundCalls) -> set[str]:
+async def _find_idle(
+    context: JobContext, vhost: str, steps: dict[str, _Step], found: FoundCalls
+) -> set[str]:
     """Return the tasks that no worker had during a search."""
     if not found.is_complete:
         return set()
@@ -187,7 +186,7 @@ async def _find_idle(context: JobContext, steps: dict[str, _Step], found: FoundC
     waiting -= {
         key for key in waiting.intersection(found.returned_ids) if not steps[key].is_terminated
     }
-    return (waiting - leased_tasks(context)) | await missing_tasks(context, absent)
+    return (waiting - leased_calls(context, vhost)) | await absent_calls(context, vhost, absent)
 
 
 def _revoked_record(run: Queue, key: str) -> Record:

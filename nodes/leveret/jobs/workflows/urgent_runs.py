@@ -20,7 +20,7 @@ from leveret.task_protocol.histories import run_states
 from leveret.task_protocol.histories.records import Cancel, Record, StepFailed
 
 from .listed_state import listed_run_state
-from .wakeup_index import WakeupIndex
+from .wakeups import Wakeups
 
 CLOSE_WATCH_S: Final = 30.0
 """For how long after a cancel the next wake-ups are looked for several times a second."""
@@ -64,7 +64,7 @@ class UrgentRuns:
             case _ if wakeup.run in self._runs:
                 self.add(wakeup.run)
 
-    async def hurry(self, index: WakeupIndex) -> None:
+    async def hurry(self, index: Wakeups) -> None:
         """Move the new wake-ups of these runs to the front, and forget the runs that have ended."""
         model = self._context.catalog.model
         async for run in paced(list(self._runs)):

@@ -35,8 +35,8 @@ from leveret.catalog.commands import (
     Unbind,
 )
 from leveret.catalog.model import Binding, Queue
-from leveret.jobs.calls.step_tasks import missing_tasks
 from leveret.jobs.context import JobContext
+from leveret.jobs.lookup import absent_calls
 from leveret.jobs.publishing import publish_records
 from leveret.node.operations.catalog_access import change_catalog_batch, read_catalog
 from leveret.node.operations.errors import OperationError
@@ -204,8 +204,7 @@ class RunWatchdog:
                 self._to_visit.update(self._watches, self._services.system_queues)
 
     async def _sweep(self) -> None:
-        self._context.step_tasks.drop_if_unused()
-        self._context.calls.drop_outdated()
+        await self._context.calls.tidy()
         forget_unwatched_runs(self._context)
         self._to_pause = {}
         self._to_relist = {}
@@ -441,16 +440,21 @@ class RunWatchdog:
             for queue, watch in runs
             if watch.waits.tasks and watch.next_check_ms <= began_ms
         ]
-        ids = [id_ for _, watch in active for id_, _ in watch.waits.tasks]
-        missing = await missing_tasks(self._context, ids) if ids else set()
-        revoked = await self._find_revoked(active)
+        ids_by_vhost = defaultdict[str, list[str]](list)
+        for queue, watch in active:
+            ids_by_vhost[queue.vhost] += (id_ for id_, _ in watch.waits.tasks)
+        missing = {
+            vhost: await absent_calls(self._context, vhost, ids)
+            for vhost, ids in ids_by_vhost.items()
+        }
+        revoked = await self._find_revoked(ids_by_vhost)
         now_ms = self._services.now_ms()
         async for queue, watch in paced(active):
             watch.next_check_ms = began_ms + CHECK_DELAY_PER_TASK_MS * len(watch.waits.tasks)
             since_ms = watch.missing_tasks = {
                 task: watch.missing_tasks.get(task, now_ms)
                 for task in watch.waits.tasks
-                if task[0] in missing
+                if task[0] in missing[queue.vhost]
             }
             lost = min(since_ms, key=since_ms.__getitem__, default=None)
             if not revoked.isdisjoint(id_ for id_, _ in watch.waits.tasks):
@@ -460,10 +464,7 @@ class RunWatchdog:
                 task_id, description = lost
                 self._to_pause[queue] = f"{description}, {_LOST_TASK}", task_id
 
-    async def _find_revoked(self, active: _Runs) -> set[str]:
-        ids_by_vhost = defaultdict[str, list[str]](list)
-        for queue, watch in active:
-            ids_by_vhost[queue.vhost] += (id_ for id_, _ in watch.waits.tasks)
+    async def _find_revoked(self, ids_by_vhost: dict[str, list[str]]) -> set[str]:
         revoked: set[str] = set()
         for vhost, ids in ids_by_vhost.items():
             with trio.move_on_after(CHANGE_TIMEOUT_S), suppress(OperationError):

@@ -94,6 +94,19 @@ async def call_queue_leader[R](
     raise _timeout_error(context, queue)
 
 
+async def pass_barrier(context: CoreContext, uid: int) -> None:
+    """Catch up with a queue's shard, or a deposed leader could miss a confirmed message."""
+    if (queue := context.catalog.model.queue_by_uid(uid)) is not None and queue.shard:
+        await catch_up(context, queue.shard)
+
+
+async def catch_up(context: CoreContext, shard: int) -> None:
+    """Wait until this node has applied all that a shard has confirmed."""
+    passed = trio.Event()
+    context.services.logs.shards[shard].barrier(passed.set)
+    await passed.wait()
+
+
 async def find_queue(context: CoreContext, vhost: str, name: str, queue_id: int = 0) -> Queue:
     """Look up a queue in an up-to-date catalog.
 

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from leveret.task_protocol.names import BODY_REFERENCE_OPTION
 from leveret.tasks.exceptions import ChordError
 from leveret.tasks.sending.canvas import chord, group
 from leveret.tasks.sending.maps import needs_own_messages
 from leveret.tasks.sending.planner import MULTI_PART_HEADER
-from leveret.tasks.sending.shared_body import REFERENCE_OPTION, RESUME_TASK
+from leveret.tasks.sending.shared_body import RESUME_TASK
 
 from .runner import call_async_task
 
@@ -54,7 +55,7 @@ def _resume_chord(self: Any, values: Any, *, group_id: str, has_failed: bool = F
     if self.request.chord is None:
         self.request.chain = None  # it only stands for the body's last task
         part = self.si(values, group_id=group_id, has_failed=has_failed)
-        reference = self.signature(options={REFERENCE_OPTION: group_id})
+        reference = self.signature(options={BODY_REFERENCE_OPTION: group_id})
         self.replace(chord([part.set(headers={MULTI_PART_HEADER: True})], reference))
     if has_failed:
         raise ChordError(f"a task in the header of the chord {group_id} has failed")

@@ -17,7 +17,7 @@ from leveret.client import ConsumerCancelled, NotFound, Properties
 from leveret.client.any_client import completed
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.ids import new_id
-from leveret.task_protocol.names import CHORD_BODY_SUFFIX, CHORD_QUEUE_PREFIX
+from leveret.task_protocol.names import BODY_REFERENCE_OPTION, CHORD_BODY_SUFFIX, CHORD_QUEUE_PREFIX
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.batch import OutgoingMessage, is_call
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("leveret.tasks.worker")
 
 RESUME_TASK: Final = "celery.resume_chord"
-REFERENCE_OPTION: Final = "x-body-of"
-"""Marks a reference. Its value is the ID of the chord's group."""
 AWAITED_OPTION: Final = "x-awaited-ids"
 """The IDs in the body by which a node sees that enclosing chords and workflows still have tasks."""
 HEADER_TASKS_MIN: Final = 10
@@ -70,7 +68,7 @@ def make_reference(body: Signature, group_id: str) -> Signature:
     for last in list(leaf_tasks(body))[-1:]:
         kept = last.options.keys() & {"task_id", "reply_to", CALL_NUMBER_HEADER}
         steps.append(Signature(RESUME_TASK, options={name: last.options[name] for name in kept}))
-    marker: dict[str, Any] = {REFERENCE_OPTION: group_id}
+    marker: dict[str, Any] = {BODY_REFERENCE_OPTION: group_id}
     reference = chain(steps, **marker)
     if awaited_ids := list(dict.fromkeys(_awaited_ids(body))):
         reference.options[AWAITED_OPTION] = awaited_ids
@@ -122,7 +120,7 @@ def decode_body(app: App, message: AnyMessage) -> Any:
 def referenced_group(carried: Mapping[str, Any] | None) -> str | None:
     """Return the ID of the chord's group if its tasks carry a reference, or None for a body."""
     options = carried.get("options") if isinstance(carried, Mapping) else None
-    return options.get(REFERENCE_OPTION) if isinstance(options, Mapping) else None
+    return options.get(BODY_REFERENCE_OPTION) if isinstance(options, Mapping) else None
 
 
 async def consume_body(

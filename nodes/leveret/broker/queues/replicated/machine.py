@@ -115,6 +115,10 @@ class ConsumerGroupChanged(Effect):
     """The effect of a change to one of a stream's consumer groups."""
 
 
+class SessionsBegan(Effect):
+    """The effect of storing a session for a queue that had none."""
+
+
 def full_reply(accepted_count: int) -> tuple[str, int]:
     """Return the reply for a full queue that accepted only the first `accepted_count` messages."""
     return "full", accepted_count
@@ -637,6 +641,8 @@ class ShardMachine:
         if command.session is None:
             queue.sessions.by_key.pop(command.key, None)
         else:
+            if not queue.sessions.by_key:
+                self._effects.append(SessionsBegan(queue.uid))
             queue.sessions.by_key[command.key] = StoredSession(*command.session)
         return OK
 

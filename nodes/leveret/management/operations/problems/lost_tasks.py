@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from leveret.actors import paced
 from leveret.catalog.model import Queue
-from leveret.jobs.calls.step_tasks import RPC_TIMEOUT_S, missing_tasks, running_groups
-from leveret.jobs.index.task_index import ANY_GROUP
+from leveret.jobs.calls.abandoned_chords import absent_chords
+from leveret.jobs.lookup import RPC_TIMEOUT_S
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.problem_state import Problem
@@ -55,13 +55,12 @@ class LostTaskFinder:
         context = self._context
         now_ms = self._context.services.now_ms()
         waits = await self._suspects(await self._lasting_queues(now_ms))
-        ids = [wait.id for wait in waits]
-        missing = await missing_tasks(context, [*ids, ANY_GROUP]) if ids else set()
-        missing -= await running_groups(context)
+        chords = [wait.queue for wait in waits]
+        missing = set(await absent_chords(context, chords, counts_parked=False))
         self._missing_since_ms = {
             wait: self._missing_since_ms.get(wait, now_ms)
             async for wait in paced(waits)
-            if wait.id in missing and ANY_GROUP in missing
+            if wait.queue in missing
         }
         return {
             wait.queue.uid: _describe(wait, since_ms)

@@ -22,6 +22,7 @@ from leveret.consensus.entries import payload_timestamp
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import ContentSample, OldestMessage
 from leveret.storage import StorageError
+from leveret.task_protocol.calls import read_call
 
 DELAYED_SKIPPED_MAX: Final = 100
 SKIPPED_MAX: Final = 1_000
@@ -105,7 +106,7 @@ def oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> Old
     record, since_ms = stored
     if queue.shard and (due_ms := state.attribute("due", sequence)):
         since_ms = max(since_ms, context.services.logs.log_for(queue).dates.date_of(due_ms))
-    is_task = b"\x04taskS" in record.header  # the encoded header `task`, with a string value
+    is_task = read_call(record.header, lambda: record.body) is not None
     return OldestMessage(
         sequence, since_ms, record.is_dead_letter, count_rejections(record), is_task
     )

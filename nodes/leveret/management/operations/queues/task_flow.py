@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from itertools import pairwise
 from typing import Final, NamedTuple
+
+import trio
 
 from leveret.actors import paced
 from leveret.management.operations.access_rules import QueueAccess
@@ -12,6 +15,7 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.sampling.queue_history import CallEnds
 from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
 from leveret.node.operations.permissions import may_use_queue
 
 from .roles import holds_work, is_store
@@ -42,12 +46,15 @@ async def find_task_queues(context: NodeContext, vhost: str, known: list[str]) -
 @operation(name="node task_queues")
 async def local_task_queues(context: NodeContext, vhost: str) -> list[str]:
     """Return the task queues that this node leads, or whose workers have been its clients."""
-    known = context.task_queues
+    services = context.services
     consumed = context.counters.worker_queues
-    with_tasks = known.look_up((await known.update(vhost)).with_tasks)
+    ordinary = sorted(uid for uid in consumed if uid not in services.system_queues)
+    queues = list(filter(None, map(services.queues_without_histories.get, ordinary)))
+    with trio.move_on_after(RPC_TIMEOUT_S / 2), suppress(OperationError):  # the next one continues
+        await context.calls.visit_queues(vhost, queues.append)
     return [
         queue.name
-        async for queue in paced([*with_tasks, *known.look_up(consumed)])
+        async for queue in paced(queues)
         if queue.vhost == vhost
         # Only the leader knows that a queue with a time to live has had consumers.
         and (holds_work(context, queue) or (queue.uid in consumed and is_store(context, queue)))

@@ -6,23 +6,18 @@ Trace events are lost in a restart, and never contain the text of an error.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from typing import Final
 
 import msgspec
 
 from leveret.amqp.delivery import Record
-from leveret.broker.queues.actions.criteria import CriteriaMatcher, SearchCriteria
 from leveret.broker.queues.actions.peek import PeekedMessage
-from leveret.broker.queues.actions.search import SearchStep
 from leveret.broker.tracing.archive import EventGroup, EventKind
 from leveret.broker.tracing.fingerprint_parser import parse_fingerprint
 from leveret.catalog.model import Queue
 from leveret.consensus.entries import payload_timestamp
 from leveret.jobs.workflows.history import is_run, read_history_messages
 from leveret.management.operations.context import NodeContext
-from leveret.node.operations.errors import OperationError
-from leveret.node.operations.leaders import run_as_leader
 from leveret.task_protocol.histories.records import StepFailed
 from leveret.task_protocol.histories.timeline import failure_reason
 
@@ -36,27 +31,10 @@ QueueFilter = Callable[[str, str], bool]
 """A function of a virtual host and a queue that returns whether the user may read the queue."""
 
 
-async def waiting_task_steps(context: NodeContext, queue: Queue, id_: str) -> list[TimelineStep]:
-    """Return the steps of the tasks with this ID in a queue that this node leads."""
-    matcher = CriteriaMatcher(SearchCriteria(header=f"id={id_}"))
-    steps = list[TimelineStep]()
-    after = 0
-    until = None
-    with suppress(OperationError):  # The queue was deleted, or its leader is changing.
-        while (until is None or after < until) and len(steps) < MATCHES_MAX:
-            search = SearchStep(
-                matcher, after=after, until=until, count=1, body_bytes=0, is_replicated=False
-            )
-            found = await run_as_leader(context, queue.uid, search)
-            after = found.last
-            until = found.until
-            steps += (step for one in found.shown for step in _message_steps(context, queue, one))
-    return steps
-
-
-def _message_steps(
+def waiting_task_steps(
     context: NodeContext, queue: Queue, message: PeekedMessage
 ) -> Iterator[TimelineStep]:
+    """Yield the steps of a task's message in a queue that this node leads."""
     logs = context.services.logs
     arrived_ms = context.services.now_ms()
     state = logs.state(queue)

@@ -25,6 +25,8 @@ from leveret.broker.outside_users import Subject, settle
 from leveret.broker.stream_keys import DELETE_HEADER, KEY_ARGUMENT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
 from leveret.broker.tracing.fingerprint_parser import parse_fingerprint
+from leveret.catalog.model import Queue
+from leveret.jobs.search import Match, Searched, search_node
 from leveret.jobs.workflows.history import is_run
 from leveret.management.operations.access_rules import VhostAccess, has_tag, is_own_name
 from leveret.management.operations.context import NodeContext
@@ -316,13 +318,18 @@ async def find_local_waiting_tasks(
 ) -> Timeline:
     """Return the steps of the tasks with these IDs that are in the queues that this node leads."""
     scope = _SearchScope(context, user, vhost)
-    steps = []
+    steps = list[TimelineStep]()
+
+    async def visit(queue: Queue, matches: list[Match]) -> None:
+        if scope.can_read_queue(queue.vhost, queue.name):
+            for match in matches:
+                if match.call.id in values and len(steps) < TIMELINE_STEPS_MAX:
+                    steps.extend(waiting_task_steps(context, queue, match.message))
+
+    names = [one.name for one in context.catalog.model.vhosts() if vhost in {None, one.name}]
     with trio.move_on_after(SCAN_TIMEOUT_S) as timeout:
-        async for queue in paced(await context.task_queues.list_all()):
-            if not scope.can_read_queue(queue.vhost, queue.name):
-                continue
-            for value in values:
-                steps += await waiting_task_steps(context, queue, value)
+        async for name in paced(names):
+            await search_node(context, name, values, Searched(), visit, timeout_s=SCAN_TIMEOUT_S)
     return Timeline(steps=steps, is_cut=timeout.cancelled_caught)
 
 
