@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
@@ -21,12 +22,14 @@ from leveret.catalog.model import (
 )
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 
+from .queue_trash import goes_to_trash, has_trashes, trash_deleted_queue
 from .queues.expiry_override import is_expiry_binding
 from .queues.features import QueueFeatures
 from .queues.messages import LeaderTimerFired
 from .queues.replicated.balance import encode_removal
 
 if TYPE_CHECKING:
+    from leveret.amqp.system_queues import SystemKind
     from leveret.catalog.commands import Event
 
     from .clients.services import BrokerServices
@@ -66,7 +69,15 @@ class CatalogFollower:
         )
         if shard.is_leader:
             self._maybe_led.extend(uids)
-            shard.drop_deleted_queues(self._catalog.model)
+            shard.drop_deleted_queues(self._catalog.model, partial(self._drop_late, shard))
+
+    def _drop_late(self, shard: Shard, uid: int) -> None:
+        """Drop a queue that was deleted under an earlier leader, or under none."""
+        state = shard.queue_state(uid)
+        is_queue = state is not None and state.arrivals is None and shard.is_leader
+        if state and is_queue and has_trashes(self._catalog.model, state.vhost):
+            trash_deleted_queue(shard, state, state.vhost, None)
+        shard.drop_queue(uid)
 
     def _start_if_needed(self, uid: int) -> None:
         queue = self._catalog.model.queue_by_uid(uid)
@@ -101,8 +112,7 @@ class CatalogFollower:
                 self._services.publish_cache_version += 1
                 self._services.directory.remove_exchange(exchange.vhost, exchange.name)
             case Deleted(Queue() as queue):
-                if self._policies.system_queues.on_deleted(queue) is None:
-                    self._report_deleted_messages(queue)
+                self._drop_messages(queue, self._policies.system_queues.on_deleted(queue))
                 self._services.directory.remove_queue(queue.uid)
                 if queue.shard:
                     self._logs.shards[queue.shard].drop_queue(queue.uid, queue.vhost)
@@ -143,17 +153,24 @@ class CatalogFollower:
                     # queues.
                     self._on_role_changed(number, shard)
 
-    def _report_deleted_messages(self, queue: Queue) -> None:
+    def _drop_messages(self, queue: Queue, kind: SystemKind | None) -> None:
+        """Report the messages of a deleted queue, and move them to its trash if it has one."""
         state = self._logs.state(queue)
-        if state is not None and state.live_count and self._logs.is_leader_of(queue):
+        if state is None or not self._logs.is_leader_of(queue):
+            return
+        log = self._logs.log_for(queue)
+        if kind is None and state.live_count:
             self._services.drops.on_dropping(
                 queue.uid,
                 QueueFeatures(queue.vhost, queue.name),
-                self._logs.log_for(queue),
+                log,
                 encode_removal("deleted"),
                 first=state.first_sequence,
                 count=state.live_count,
             )
+        if goes_to_trash(self._catalog.model, queue, kind, encode_removal("deleted")):
+            actor_state = self._services.directory.actor_states.get(queue.uid)
+            trash_deleted_queue(log, state, queue.vhost, actor_state and actor_state.leader)
 
     def _apply_policy_changes(self) -> None:
         """Update the queues whose effective policy has changed."""

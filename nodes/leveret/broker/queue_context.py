@@ -11,6 +11,7 @@ from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.delay_queues import DELAYED_MESSAGE, is_needed_by_exchange
 from leveret.transport import NodeId
 
+from .queue_trash import goes_to_trash
 from .queues.header_selectors import compile_header_selector, is_header_selector
 from .queues.interfaces import MoveDestination
 from .queues.messages import (
@@ -131,6 +132,13 @@ class NodeQueueContext:
     def group_of_wakeup(self, vhost: str, header: bytes) -> bytes:
         """Return the group of the workflow run that a content header names, or b""."""
         return group_of_wakeup(self._catalog.model, vhost, header)
+
+    def trash_vhost(self, uid: int, removal_code: int) -> str:
+        """Return a queue's virtual host if such removals go to its `trash`, or else ""."""
+        model = self._catalog.model
+        queue = model.queue_by_uid(uid)
+        kind = self._services.system_queues.get(uid)
+        return queue.vhost if queue and goes_to_trash(model, queue, kind, removal_code) else ""
 
     def message_ttl_ms(self, uid: int) -> int | None:
         """Return a queue's TTL according to this node's catalog."""

@@ -47,10 +47,23 @@ async def publish_messages(
             "the request cannot be sent, because an alarm is blocking all publishers: "
             f"{context.alarms.reason}",
         )
+    await store_messages(context, vhost, messages, queue, *cc)
+
+
+async def store_messages(
+    context: JobContext,
+    vhost: str,
+    messages: Iterable[tuple[Properties, bytes]],
+    queue: str,
+    *cc: str,
+) -> None:
+    """Like `publish_messages`, but also during an alarm, for work that makes room."""
     route = encode_route("", queue)
     records = [
         encode_record(route, properties.encode(len(body)), body) for properties, body in messages
     ]
+    if not records:
+        return
     async with run_channel(InProcessChannel(context.services, vhost, "")) as channel:
         is_stored = await channel.store_as_node(queue, records, cc_keys=cc)
     if not is_stored:

@@ -9,6 +9,7 @@ from .limits.requests import serve_task_limits
 from .periodic_tasks import serve_periodic_tasks
 from .revocations.confirmation import report_when_confirmed
 from .revocations.requests import serve_revocations
+from .trash.emptier import empty_trashes
 from .unique_keys.requests import ClusterKeyInspector
 from .workflows.admission import RunAdmission
 from .workflows.cleaner import RunCleaner
@@ -47,6 +48,7 @@ class JobService:
         nursery.start_soon(RunAdmission(context).run)
         nursery.start_soon(ChordCleaner(context).run)
         nursery.start_soon(serve_revoked_steps, context)
+        nursery.start_soon(empty_trashes, context)
         nursery.start_soon(report_when_confirmed, context)
 
     async def is_replaceable_run(self, history: Queue, replacing_id: object) -> bool:

@@ -9,6 +9,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from leveret.amqp import Properties
+
+from .calls import Call
+
 _NO_SUCCESSORS: Final = re.compile(rb'"chain": ?null, ?"chord": ?null}]$')
 _TAIL_BYTES: Final = 40
 _MEMBER_KEYS: Final = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}
@@ -17,17 +21,17 @@ _MEMBER_KEYS: Final = {"chain": ("tasks",), "group": ("tasks",), "chord": ("head
 class Successors(NamedTuple):
     """What waits for a call.
 
-    names: the task's name, by the ID of each call whose result is stored.
+    calls: those whose results somebody may read.
     chords: the group IDs of the chords.
     """
 
-    names: dict[str, str]
+    calls: list[Call]
     chords: list[str]
 
 
 def read_successors(content_type: str | None, body: bytes, group_id: object) -> Successors:
     """Return a call's successors. A body that isn't plain JSON or MessagePack names none."""
-    found = Successors({}, [])
+    found = Successors([], [])
     try:
         embed = _decode_embed(content_type, body)
         for signature in _flatten([embed.get("chain"), embed.get("chord")]):
@@ -37,11 +41,13 @@ def read_successors(content_type: str | None, body: bytes, group_id: object) -> 
             is_stored = options.get("reply_to") and not options.get("ignore_result")
             is_single = signature.get("subtask_type") not in _MEMBER_KEYS
             if is_single and is_stored and options.get("task_id"):
-                found.names[str(options["task_id"])] = str(signature.get("task"))
+                properties = Properties(reply_to=str(options["reply_to"]))
+                headers = {"task": str(signature.get("task"))}
+                found.calls.append(Call(str(options["task_id"]), properties, headers))
         if embed.get("chord") and group_id:
             found.chords.append(str(group_id))
     except ValueError, TypeError, LookupError, AttributeError, RecursionError:
-        return Successors({}, [])  # Anybody can publish anything with a task's headers.
+        return Successors([], [])  # Anybody can publish anything with a task's headers.
     return found
 
 

@@ -103,7 +103,7 @@ async def test_a_deleted_call_that_waits_for_a_worker_is_revoked(
 
 @pytest.mark.parametrize(
     ("exchange", "headers"),
-    [("amq.fanout", {}), ("", {"x-death": []}), ("", {FAILURE_HEADER: "{}"})],
+    [("amq.fanout", {}), ("", {"x-death": [{"reason": "rejected"}]}), ("", {FAILURE_HEADER: "{}"})],
 )
 async def test_what_is_left_of_an_expired_call_gets_no_end(
     app, feed, operate, leveret_broker, exchange, headers
@@ -141,17 +141,15 @@ async def test_a_deleted_call_from_a_named_exchange_is_revoked(
         await assert_revoked(result)
 
 
-@pytest.mark.parametrize("may_revoke", [False, True])
 @pytest.mark.parametrize("node", [1, 2, 3])
-async def test_only_who_may_revoke_ends_the_calls_that_messages_name(
-    app, feed, autojump_clock, leveret_drops, node, may_revoke
+async def test_whoever_may_remove_a_message_ends_its_call(
+    app, feed, autojump_clock, leveret_drops, node
 ):
     leveret_drops.expect("cancelled", "celery")
     leveret_drops.expect("purged", "celery")
     async with managed(3) as here:
         app.conf.broker_url = here.cluster.url
-        granted = ".*" if may_revoke else ""
-        api = await add_user(here.nodes[node], "ada", granted, granted, ".*")
+        api = await add_user(here.nodes[node], "ada", "", "", ".*")
         async with app.open():
             ids = [(await feed.send()).id for _ in range(3)]
         for action, fields in {
@@ -161,17 +159,13 @@ async def test_only_who_may_revoke_ends_the_calls_that_messages_name(
         }.items():
             reply = (await api.call("POST", f"/api/queues/%2F/celery/{action}", fields)).fields
             assert 1 == reply.get("changed", reply["messages"])
-        stored = await read_states(here.parts[1], "/", ids)
-
-    assert [may_revoke] * 3 == [one in stored for one in ids]
+        await trio.sleep(5)
+        assert set(ids) == set(await read_states(here.parts[1], "/", ids))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("may_revoke", [False, True])
 @pytest.mark.parametrize("node", [1, 2, 3])
-async def test_only_who_may_revoke_deletes_the_records_that_messages_name(
-    app, autojump_clock, leveret_drops, node, may_revoke
-):
+async def test_a_failed_call_is_discarded_with_its_record(app, autojump_clock, leveret_drops, node):
     @app.task(name="spill", bind=True)
     async def spill(self):
         self.emit("milk")
@@ -180,7 +174,7 @@ async def test_only_who_may_revoke_deletes_the_records_that_messages_name(
     leveret_drops.expect("cancelled", KEPT)
     leveret_drops.expect("purged", KEPT)
     async with managed(3) as here, worker(app, here.cluster.url):
-        granted = ".*" if may_revoke else "^celery$"
+        granted = "^celery$"
         api = await add_user(here.nodes[node], "ada", granted, granted, granted)
         ids = []
         for _ in range(4):
@@ -195,9 +189,10 @@ async def test_only_who_may_revoke_deletes_the_records_that_messages_name(
         }.items():
             reply = (await api.call("POST", path, fields)).fields
             assert 1 == reply.get("changed", reply.get("messages"))
+        await trio.sleep(5)
         calls = [await here.api.get(f"/api/tasks/%2F/{one}") for one in ids]
 
-    assert [may_revoke] * 4 == [not one["record"]["attempts"] for one in calls]
+    assert not any(one["record"]["attempts"] for one in calls)
 
 
 async def test_a_leader_without_records_still_discards_failed_calls(

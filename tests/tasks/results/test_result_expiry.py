@@ -220,15 +220,13 @@ def _one_clock(monkeypatch, _virtual_time):
 
 
 @pytest.mark.usefixtures("_one_clock")
-async def test_a_chord_whose_tasks_were_purged_is_deleted_much_later(
-    leveret_broker, leveret_drops, caplog
-):
-    leveret_drops.expect("purged", "celery")
+async def test_a_chord_whose_tasks_were_taken_away_is_deleted_much_later(leveret_broker, caplog):
     app, nap = make_app(5)
     app.conf.broker_url = leveret_broker.url
     async with app.open() as transport:
         result = await chord([nap.s(1), nap.s(2)], nap.si(0)).send()
-        await transport.channel.purge_queue("celery")
+        for _ in range(2):
+            await transport.channel.get("celery", no_ack=True)
         name = f"celery.chord.{result.parent.id}"
         await trio.sleep(50)
         await transport.channel.declare_queue(name, passive=True)

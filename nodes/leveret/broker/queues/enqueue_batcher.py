@@ -514,7 +514,9 @@ class EnqueueBatcher:
             tell(self._ref, ResumeWork())
         if not sequences:
             return
+        trash_vhost = ""
         if removal_code in DROP_CODES:
+            trash_vhost = self._context.trash_vhost(self._uid, removal_code)
             self._context.drops.on_dropping(
                 self._uid,
                 self.features,
@@ -529,7 +531,7 @@ class EnqueueBatcher:
         # No client waits for this. If it is lost with this node, the messages are redelivered.
         has_limit = self.features.publish_limit is not None
         on_removed = leader.track_removal(sequences) if (leader and has_limit) else (lambda _: None)
-        command = commands.settle(self._uid, to_ranges(sequences), removal_code=removal_code)
+        command = commands.drop(self._uid, to_ranges(sequences), removal_code, trash_vhost)
         state = self._log.queue_state(self._uid)
         # The next message of a group may be waiting for this removal.
         if leader is not None:

@@ -199,6 +199,9 @@ class QueueContext(Protocol):
     def group_of_wakeup(self, vhost: str, header: bytes) -> bytes:
         """Return the group of the workflow run that a content header names, or b""."""
 
+    def trash_vhost(self, uid: int, removal_code: int) -> str:
+        """Return a queue's virtual host if such removals go to its `trash`, or else ""."""
+
     def message_ttl_ms(self, uid: int) -> int | None:
         """Return a queue's TTL according to this node's catalog."""
 
@@ -301,6 +304,9 @@ class LeaderStatus(Protocol):
 
     def count_unready(self) -> dict[str, int]:
         """Return the numbers of the messages that aren't ready, by state."""
+
+    def list_in_use(self) -> list[int]:
+        """Return the messages that connected consumers have, or have finished."""
 
     @property
     def is_idle(self) -> bool:

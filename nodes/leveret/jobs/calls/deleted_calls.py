@@ -85,7 +85,7 @@ async def _read_call(
         shown_name_in(headers),
         is_pending=is_original or message.place == "delayed",
         ignores_result=bool(headers.get("ignore_result")),
-        successors=successors.names,
+        successors={call.id: call.name for call in successors.calls},
         chords=successors.chords,
         number=Report.from_headers(headers).call_number,
     )

@@ -109,7 +109,7 @@ async def _end_steps(context: JobContext, vhost: str, runs: Collection[str]) -> 
             by_run[steps[key].run].append(key)
         for run, ended in by_run.items():
             with _sparing_other_runs(run):
-                ends = [_revoked_record(run, key) for key in ended]
+                ends = [revoked_record(run, key) for key in ended]
                 await publish_records(context, vhost, ends, run.name, run.name.partition("/")[0])
                 for key in ended:
                     del steps[key]
@@ -189,7 +189,7 @@ async def _find_idle(
     return (waiting - leased_calls(context, vhost)) | await absent_calls(context, vhost, absent)
 
 
-def _revoked_record(run: Queue, key: str) -> Record:
+def revoked_record(run: Queue, key: str) -> Record:
     """Return the record that a worker writes when it discards a step's task."""
     _, body = revoked_message(key)
     return StepFailed(

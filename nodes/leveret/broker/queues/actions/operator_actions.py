@@ -222,15 +222,12 @@ def _remove_messages(
         leader.settler.report_drop(encode_removal(reason), chosen[0], len(chosen))
 
     def on_fenced(fencing_token: int, _: int) -> None:
-        leader.submit(
-            commands.Cancel(
-                leader.uid,
-                fencing_token,
-                commands.to_bounds(to_ranges(chosen)),
-                encode_removal(reason),
-            ).encode(),
-            on_removed,
-        )
+        bounds = commands.to_bounds(to_ranges(chosen))
+        code = encode_removal(reason)
+        command: commands.QueueCommand = commands.Cancel(leader.uid, fencing_token, bounds, code)
+        if vhost := leader.settler.trash_vhost(code):
+            command = commands.MoveToTrash(leader.uid, bounds, vhost, code, token=fencing_token)
+        leader.submit(command.encode(), on_removed)
         leader.submit(commands.Unfence(leader.uid, fencing_token).encode(), lambda _: None)
 
     def on_removed(reply: object) -> None:

@@ -196,6 +196,10 @@ class Leader(ABC):
         """Return the numbers of the messages that aren't ready, by state."""
         return {}
 
+    def list_in_use(self) -> list[int]:
+        """Return the messages that connected consumers have, or have finished."""
+        return []
+
     def wait_for_leases(self, nodes: Collection[int]) -> None:
         """Deliver nothing while these nodes may still forward earlier deliveries."""
         del nodes

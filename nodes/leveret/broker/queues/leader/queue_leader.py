@@ -372,6 +372,10 @@ class QueueLeader(Leader):
         )
         return counts | {"settling": max(unready - sum(counts.values()), 0)}
 
+    def list_in_use(self) -> list[int]:
+        """Return the messages that connected consumers have, or have finished."""
+        return self.messages.list_in_use()
+
     def check_invariants(self) -> None:
         """Raise `AssertionError` if the bookkeeping is wrong. Simulators call it between steps."""
         away = self._sessions.away_consumers() if self._keeper else []

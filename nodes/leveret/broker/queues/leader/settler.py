@@ -81,7 +81,8 @@ class Settler:
 
         They aren't dead letters, because on other brokers that consumer acknowledges them.
         """
-        self._when_safe(sequences, partial(self._trace_and_drop, sequences, "expired"))
+        drop = partial(self._trace_and_drop, sequences, "expired", is_by_consumer=True)
+        self._when_safe(sequences, drop)
 
     def _when_safe(self, sequences: Sequence[int], remove: Callable[[], None]) -> None:
         if self._messages.state.speculation and (
@@ -116,10 +117,12 @@ class Settler:
         else:
             self.dead_letterer.dead_letter(sequences, reason)
 
-    def _trace_and_drop(self, sequences: Sequence[int], reason: DeadLetterReason) -> None:
+    def _trace_and_drop(
+        self, sequences: Sequence[int], reason: DeadLetterReason, *, is_by_consumer: bool = False
+    ) -> None:
         if self._uid not in self._context.recorder.untraced_queues:
             self.prepare_removal_trace(sequences).report("dropped", reason)
-        self.drop(sequences, encode_removal(reason))
+        self.drop(sequences, encode_removal(reason), is_by_consumer=is_by_consumer)
 
     def prepare_removal_trace(
         self, sequences: Iterable[int], *, to: int | None = None
@@ -138,19 +141,30 @@ class Settler:
         removal_code: int,
         durability: Durability | None = None,
         purge_id: str = "",
+        *,
+        is_by_consumer: bool = False,
     ) -> None:
-        """Remove messages through the log. The default durability is the queue's."""
+        """Remove messages through the log. The default durability is the queue's.
+
+        is_by_consumer: their consumer has dealt with them, so they skip the trash.
+        """
+        trash_vhost = ""
         if removal_code in DROP_CODES:
             self.report_drop(removal_code, sequences[0], len(sequences))
+            trash_vhost = "" if is_by_consumer else self.trash_vhost(removal_code)
         ranges = to_ranges(sequences)
         features = self._messages.features
-        command = commands.settle(self._uid, ranges, purge_id, removal_code)
+        command = commands.drop(self._uid, ranges, removal_code, trash_vhost, purge_id)
         done = (
             self._messages.mark_removing(ranges) if removal_code == AUTO_ACKNOWLEDGED else _ignore
         )
         if features.publish_limit is not None:
             done = self.limit_exemption.track_removal(sequences, done)
         self._log.submit(command, done, durability or features.durability)
+
+    def trash_vhost(self, removal_code: int) -> str:
+        """See `QueueContext.trash_vhost`."""
+        return self._context.trash_vhost(self._uid, removal_code)
 
     def report_drop(self, removal_code: int, first: int, count: int) -> None:
         """Keep an example of the messages that the next command drops."""
@@ -172,7 +186,8 @@ class Settler:
             sequences = (one for low, high in ranges for one in range(low, high + 1))
             self.prepare_removal_trace(sequences).report("purged")
             durability = self._messages.features.durability
-            command = commands.settle(self._uid, ranges, purge_id, removal_code)
+            trash_vhost = self.trash_vhost(removal_code)
+            command = commands.drop(self._uid, ranges, removal_code, trash_vhost, purge_id)
             self._log.submit(command, self._messages.mark_removing(ranges), durability)
         return count
 

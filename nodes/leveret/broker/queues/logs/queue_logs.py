@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+import trio
+
 from leveret.actors import Latch, current_turn
 from leveret.broker.publishing.order import LogOrder
 from leveret.broker.queues.interfaces import QueueLog
@@ -65,6 +67,25 @@ class QueueLogs:
         """The virtual host of each transient queue that this node stores."""
         self.deleted: dict[str, Totals] = {}
         """The totals of this node's deleted transient queues, by virtual host."""
+        self._transient_with_trash: dict[LocalTransientLog, None] = {}
+        """These outlast their queues."""
+        self.trash_found = trio.Event()
+        """Set when a log that this node leads has a trash. Its one reader replaces it."""
+
+    def list_trashes(self) -> list[tuple[Shard | LocalTransientLog, int]]:
+        """Return the log and the uid of each trash that this node leads."""
+        logs: list[Shard | LocalTransientLog] = [*self.shards.values(), *self._transient_with_trash]
+        return [(log, uid) for log in logs if log.is_leader for uid in sorted(log.trashes)]
+
+    def _on_trash(self) -> None:
+        self.trash_found.set()
+
+    def _on_transient_trash(self, log: LocalTransientLog) -> None:
+        if log.trashes:
+            self._transient_with_trash[log] = None
+            self._on_trash()
+        else:
+            del self._transient_with_trash[log]
 
     def add_shard(self, shard_number: int, group: ReplicatedGroup, machine: ShardMachine) -> None:
         """Register shard `number`, which is replicated by `group`."""
@@ -73,6 +94,7 @@ class QueueLogs:
             machine,
             on_applied=self._on_applied,
             on_role_changed=partial(self._on_role_changed, shard_number),
+            on_trash=self._on_trash,
             lapses=self._links.delivery_leases.lapses,
             catalog_barrier=self._catalog_barrier,
             order=self.order,
@@ -103,6 +125,7 @@ class QueueLogs:
                 self.node,
                 on_applied=partial(self._on_applied, queue.uid),
                 now_ms=GroupClock(self._now_ms, current_turn().now_s).now_ms,
+                on_trash=self._on_transient_trash,
                 spill_store=self._spill_store,
             )
         # This includes a queue from an earlier boot of this node, which the catalog is about to

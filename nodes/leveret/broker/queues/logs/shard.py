@@ -14,6 +14,7 @@ from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import Totals
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.broker.queues.replicated.trash import is_trash
 from leveret.catalog.model import CatalogModel
 from leveret.consensus import Command, Configuration, Durability, LogDates
 from leveret.storage import ALL_RECORDS, EntryView
@@ -123,6 +124,7 @@ class Shard:
         *,
         on_applied: Callable[[int, list[machine.Effect]], None],
         on_role_changed: Callable[[Shard], None],
+        on_trash: Callable[[], None],
         lapses: LapseCounter,
         catalog_barrier: LapseBarrier,
         order: LogOrder,
@@ -131,6 +133,7 @@ class Shard:
 
         on_applied: called with each queue's uid and effects, only on the leader.
         on_role_changed: called when the group's leader changes or becomes known.
+        on_trash: called on the leader, while the shard has a trash.
         catalog_barrier: says when this node's catalog may be outdated.
         """
         self._group = group
@@ -148,6 +151,7 @@ class Shard:
         self._machine = shard_machine
         self._on_effects = on_applied
         self._on_role_changed = on_role_changed
+        self._on_trash = on_trash
         self.leader_epoch = 0
         """A counter that grows whenever this node's role or the group's leader changes."""
         self._watchers: dict[int, dict[Callable[[], None], None]] = {}
@@ -206,6 +210,11 @@ class Shard:
     def streams_with_groups(self) -> Collection[int]:
         """The uids of the streams that have groups of consumers."""
         return self._machine.streams_with_groups
+
+    @property
+    def trashes(self) -> Collection[int]:
+        """The uids of the queues' trashes."""
+        return self._machine.trashes
 
     def watch(self, uid: int, on_change: Callable[[], None]) -> None:
         """Call `on_change` when the local replica of a queue, or the shard's leader, changes."""
@@ -284,13 +293,13 @@ class Shard:
 
     def queue_states(self) -> list[QueueState]:
         """Return this node's replicas of all queues."""
-        return list(self._machine.queues.values())
+        return [state for uid, state in self._machine.queues.items() if not is_trash(uid)]
 
-    def drop_deleted_queues(self, model: CatalogModel) -> None:
+    def drop_deleted_queues(self, model: CatalogModel, drop: Callable[[int], None]) -> None:
         """Drop the queues that the catalog deleted while this shard had no leader."""
         # If this node's catalog hasn't reached a uid yet, the queue is new rather than deleted.
         known = filter(model.next_queue_uid.__gt__, self._machine.queues)
-        PacedQueue(self.drop_queue).extend(filterfalse(model.queue_uids().__contains__, known))
+        PacedQueue(drop).extend(filterfalse(model.queue_uids().__contains__, known))
         for vhost in list(filterfalse(model.vhost, self._machine.deleted)):
             self.forget_vhost(vhost)
 
@@ -313,6 +322,8 @@ class Shard:
         self.leader_epoch += 1
         self._role_entry = self._group.applied_index
         self._on_role_changed(self)
+        if self._machine.trashes and self.is_leader:
+            self._on_trash()
         self._notify_watchers(self._watchers)
         for on_change in self._leader_watchers:
             on_change()
@@ -327,6 +338,8 @@ class Shard:
             self._notify_watchers(changed)
         if not (effects and self._may_lead and self._group.is_leader):
             return
+        if self._machine.trashes:
+            self._on_trash()
         by_queue: dict[int, list[machine.Effect]] = {}
         for effect in effects:
             by_queue.setdefault(effect.uid, []).append(effect)

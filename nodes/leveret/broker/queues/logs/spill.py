@@ -153,6 +153,8 @@ class SpilledEntries:
         self._removed_bytes = 0
         """The size of the messages that were removed since the last round of compactions."""
         self.next_sequence = 1
+        self.is_pinned = False
+        """Whether the files must stay as they are, because the queue's trash may need them."""
 
     def extend(self, read: Callable[[int], EntryView]) -> int | None:
         """Write the next messages to a file. Return their last entry, or None if there are none."""
@@ -188,6 +190,8 @@ class SpilledEntries:
 
     def reclaim(self) -> None:
         """Free the space of removed messages. Call it after each command."""
+        if self.is_pinned:
+            return
         state = self._state
         files = self._files
         removed_bytes = self._live_bytes - state.size_bytes
@@ -234,7 +238,7 @@ class SpilledEntries:
     def _compact(self, stop: int) -> None:
         """Replace the file that ends before message `stop`, if less than half of it is live."""
         at = bisect_left(self._files, stop, key=_stop_of)
-        if at == len(self._files):
+        if at == len(self._files) or self.is_pinned:
             return
         file = self._files[at]
         needed = sum(PART_OVERHEAD_BYTES + one.size for _, one in self._live_in(file.sequences))

@@ -6,7 +6,7 @@ the home node and via a peer link from other nodes. Nothing survives the loss of
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
@@ -42,6 +42,7 @@ EARLY_CONFIRMED_BYTES_MAX: Final = 64 << 20
 class LocalTransientLog:
     """A transient queue's messages on its home node.
 
+    on_trash: called when the queue's trash has appeared or gone.
     spill_store: takes the oldest entries when memory is short. Without it, all stay in memory.
     """
 
@@ -59,6 +60,7 @@ class LocalTransientLog:
         *,
         on_applied: Callable[[list[Effect]], None],
         now_ms: Callable[[], int],
+        on_trash: Callable[[LocalTransientLog], None] = lambda _: None,
         spill_store: SpillStore | None = None,
     ) -> None:
         self.leader = node
@@ -79,6 +81,8 @@ class LocalTransientLog:
         self._spilled: SpilledEntries | None = None
         self._reported_bytes = 0
         self._on_applied = on_applied
+        self._on_trash = on_trash
+        self._has_trash = self._is_deleted = False
         self._last_commands: dict[int, tuple[int, int]] = {}
 
     def record_command(self, node: int, boot: int, command_id: int) -> bool:
@@ -101,6 +105,8 @@ class LocalTransientLog:
         self._entries[self._index] = command = bytes(command)
         self.entry_bytes += len(command)
         reply = self._machine.apply(self._index, self.now_ms(), command, 0)
+        if self._has_trash or self._machine.trashes:
+            self._follow_trash()
         if len(self._entries) >= self._sweep_at_entries or (
             self.entry_bytes >= SWEEP_SLACK_BYTES and self._is_sweep_worth_it()
         ):
@@ -108,7 +114,7 @@ class LocalTransientLog:
         if self._spilled is not None:
             self._spilled.reclaim()
         added_bytes = self.entry_bytes - self._reported_bytes
-        if added_bytes >= SPILL_BYTES_MIN and self._spill_store is not None:
+        if added_bytes >= SPILL_BYTES_MIN and self._spill_store is not None and not self._has_trash:
             self._report_memory()
             self._spill_store.make_room(added_bytes)
         done(reply)
@@ -116,6 +122,23 @@ class LocalTransientLog:
         effects = self._machine.take_effects()
         if effects:
             self._on_applied(effects)
+
+    @property
+    def trashes(self) -> Collection[int]:
+        """The uid of the queue's trash, if there is one."""
+        return self._machine.trashes
+
+    def _follow_trash(self) -> None:
+        """Move no entries while the trash has messages, because files hold only the queue's."""
+        if self._has_trash == bool(self._machine.trashes):
+            return
+        self._has_trash = not self._has_trash
+        if self._spilled is not None:
+            self._spilled.is_pinned = self._has_trash
+        self._report_memory()
+        self._on_trash(self)
+        if self._is_deleted:
+            self.on_queue_deleted()
 
     def required_record(self, uid: int, sequence: int) -> int:
         """Return 0, because a transient queue isn't in the journal."""
@@ -125,6 +148,8 @@ class LocalTransientLog:
     def barrier(self, done: Callable[[], None]) -> None:
         """Call `done` at once, because there is no replica that could be behind."""
         done()
+
+    call_when_committed = barrier
 
     def queue_state(self, uid: int) -> QueueState | None:
         """Return the queue's state; None before its first message."""
@@ -153,7 +178,10 @@ class LocalTransientLog:
         self._report_memory()
 
     def on_queue_deleted(self) -> None:
-        """Give the queue's files and its share of the memory back."""
+        """Give the queue's files and its share of the memory back, once it has no trash."""
+        self._is_deleted = True
+        if self._has_trash:
+            return
         if self._spill_store is not None:
             self._spill_store.report(self, 0)
             self._spill_store = None
@@ -169,7 +197,7 @@ class LocalTransientLog:
     def _report_memory(self) -> None:
         self._reported_bytes = self.entry_bytes
         if self._spill_store is not None:
-            self._spill_store.report(self, self.entry_bytes)
+            self._spill_store.report(self, 0 if self._has_trash else self.entry_bytes)
 
     def _is_sweep_worth_it(self) -> bool:
         """Return whether enough messages were removed to make a sweep worthwhile."""
@@ -181,6 +209,7 @@ class LocalTransientLog:
             live_bytes = state.size_bytes
             live = state.live_count
             settled = _settled_count(state)
+        live_bytes += sum(self._machine.queues[uid].size_bytes for uid in self._machine.trashes)
         dead_bytes = self.entry_bytes - live_bytes
         worth_bytes = live_bytes + SWEEP_SLACK_BYTES
         return dead_bytes >= worth_bytes and (
@@ -191,7 +220,10 @@ class LocalTransientLog:
     def _sweep_dead_entries(self) -> None:
         state = self._machine.queues.get(self._uid)
         first = 0 if self._spilled is None else self._spilled.next_sequence
-        live = sorted(self._entries.keys() & state.live_entries(first)) if state else []
+        needed = state.live_entries(first) if state else []
+        for uid in self._machine.trashes:
+            needed += self._machine.queues[uid].live_entries()
+        live = sorted(self._entries.keys() & needed)
         self._entries = {index: self._entries[index] for index in live}
         self.entry_bytes = sum(map(len, self._entries.values()))
         self._sweep_at_entries = 2 * len(live) + SWEEP_SLACK_ENTRIES

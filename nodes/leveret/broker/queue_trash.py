@@ -1,0 +1,67 @@
+"""Decides which queues have a `trash`, and fills that of a deleted queue."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from leveret.consensus import Durability
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.transport import Format
+
+from .queues.replicated import commands
+from .queues.replicated.balance import DROP_CODES, Reason, decode_removal, encode_removal
+from .queues.replicated.ranges import to_ranges
+from .queues.replicated.sessions import UNBOUNDED
+from .stream_arguments import is_stream
+
+if TYPE_CHECKING:
+    from leveret.amqp.system_queues import SystemKind
+    from leveret.catalog.model import CatalogModel, Queue
+
+    from .queues.interfaces import LeaderStatus, QueueLog
+    from .queues.replicated.state import QueueState, Range
+
+_BY_OPERATOR: Final[frozenset[Reason]] = frozenset({"purged", "cancelled", "deleted"})
+_TRASHED_REASONS: Final[dict[SystemKind | None, frozenset[Reason]]] = {
+    None: _BY_OPERATOR | {"expired", "maxlen", "delivery_limit"},
+    "delayed": _BY_OPERATOR | {"expired", "maxlen"},
+    "failed": _BY_OPERATOR,  # These calls have ended, but their output goes with them.
+}
+"""By the kind of queue, the drops that leave work to do. A consumer ends what it rejects."""
+
+
+def has_trashes(model: CatalogModel, vhost: str) -> bool:
+    """Return whether a virtual host stores the states of calls, and nodes can end those there."""
+    return model.format >= Format.TRASH and model.queue(vhost, RESULT_STREAM) is not None
+
+
+def goes_to_trash(
+    model: CatalogModel, queue: Queue, kind: SystemKind | None, removal_code: int
+) -> bool:
+    """Return whether a removal may drop calls that nobody else would end."""
+    if removal_code not in DROP_CODES or queue.exclusive or not has_trashes(model, queue.vhost):
+        return False
+    reason, _ = decode_removal(removal_code)
+    return reason in _TRASHED_REASONS.get(kind, ()) and not is_stream(queue)
+
+
+def trash_deleted_queue(
+    log: QueueLog, state: QueueState, vhost: str, leader: LeaderStatus | None
+) -> None:
+    """Move a deleted queue's messages to its trash, except those that a worker may be running."""
+    in_use = _possibly_held(state) if leader is None else to_ranges(leader.list_in_use())
+    firsts = [1, *(high + 1 for _, high in in_use)]
+    lasts = [*(low - 1 for low, _ in in_use), UNBOUNDED]
+    ranges = [(first, last) for first, last in zip(firsts, lasts, strict=True) if first <= last]
+    command = commands.drop(state.uid, ranges, encode_removal("deleted"), vhost)
+    log.submit(command, lambda _: None, Durability.SYNCED_DEFERRED)
+
+
+def _possibly_held(state: QueueState) -> list[Range]:
+    """Return the messages that consumers may have, as far as the log tells."""
+    stop = state.delivery_watermark
+    if (sessions := state.sessions) is not None:
+        held_below = (session.held_below for session in sessions.by_key.values())
+        stop = min(stop, max([sessions.shared_below, *held_below]))
+    cleared = to_ranges(sequence for sequence in state.cleared if sequence >= stop)
+    return [(1, stop - 1), *cleared]

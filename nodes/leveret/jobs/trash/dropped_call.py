@@ -1,0 +1,71 @@
+"""Reads a message in a queue's trash as a call that has to end."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from leveret.amqp.delivery import Record
+from leveret.broker.queue_traits import traits_of
+from leveret.jobs.context import JobContext
+from leveret.task_protocol.calls import Call, read_call
+from leveret.task_protocol.failures import FAILURE_HEADER
+from leveret.task_protocol.successors import Successors, read_successors
+
+
+class DroppedCall(NamedTuple):
+    """A call whose message was dropped.
+
+    is_pending: whether it is known not to have ended, even if it has no stored state.
+    is_discarded_failure: whether an operator has removed it from the failed calls.
+    """
+
+    call: Call
+    successors: Successors
+    is_pending: bool
+    is_discarded_failure: bool
+
+
+def read_dropped_call(
+    context: JobContext, vhost: str, uid: int, header: bytes, read: Callable[[], Record]
+) -> DroppedCall | None:
+    """Return the call in a message that queue `uid` has dropped, if it is one.
+
+    header: as it was read without a checksum.
+    read: returns the whole message, verified.
+    """
+    if read_call(header, lambda: bytes(read().body)) is None:
+        return None
+    record = read()
+    body = bytes(record.body)
+    if (call := read_call(record.header, lambda: body)) is None:
+        return None
+    queue = context.catalog.model.queue_by_uid(uid)
+    traits = None if queue is None else traits_of(queue)
+    has_failed = FAILURE_HEADER in call.headers
+    is_only_copy = bool(traits and traits.is_filled_by_exchange) or not _leads_to_others(
+        context, vhost, uid, record, call
+    )
+    return DroppedCall(
+        call,
+        read_successors(call.properties.content_type, body, call.group),
+        # Other messages may be left from a call that ended so long ago that its result has expired.
+        is_pending=is_only_copy and not has_failed and not _was_rejected(call),
+        is_discarded_failure=has_failed and (traits is None or bool(traits.keeps_failures_of)),
+    )
+
+
+def _leads_to_others(context: JobContext, vhost: str, uid: int, record: Record, call: Call) -> bool:
+    """Return whether a message's route leads to another queue, which may have run the call."""
+    router = context.services.routers.router(vhost, record.exchange)
+    queues = () if router is None else router.route(record.routing_key, lambda: dict(call.headers))
+    if context.catalog.model.queue_by_uid(uid) is None:  # A worker may have declared it again.
+        return any(queue.uid < uid for queue in queues)
+    return any(queue.uid != uid for queue in queues)
+
+
+def _was_rejected(call: Call) -> bool:
+    deaths = call.headers.get("x-death")
+    return isinstance(deaths, list) and any(
+        isinstance(death, dict) and death.get("reason") == "rejected" for death in deaths
+    )

@@ -1,0 +1,153 @@
+"""Empties the trashes that this node leads, in steps, after ending the calls in them.
+
+A message leaves its trash only once its call has ended. So the next leader goes on where this one
+has stopped, and a failure makes the final states late, but loses none.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import Final
+
+import trio
+
+from leveret.actors import paced
+from leveret.amqp.delivery import Record
+from leveret.amqp.errors import AmqpError
+from leveret.broker.queues.interfaces import read_record
+from leveret.broker.queues.leader.header_reader import read_heads
+from leveret.broker.queues.logs.shard import Shard
+from leveret.broker.queues.logs.transient import LocalTransientLog
+from leveret.broker.queues.replicated import commands
+from leveret.broker.queues.replicated.ranges import to_ranges
+from leveret.broker.queues.replicated.state import Location, QueueState
+from leveret.broker.queues.replicated.trash import source_uid
+from leveret.jobs.context import JobContext
+from leveret.node.operations.errors import OperationError
+from leveret.storage import DamagedEntry, EntryView
+from leveret.task_protocol.names import RESULT_STREAM
+
+from .dropped_call import DroppedCall, read_dropped_call
+from .final_states import STEP_CALLS, end_calls
+
+log = logging.getLogger(__name__)
+
+READ_MESSAGES: Final = 32
+"""How many messages are read without a pause."""
+STEP_MESSAGES: Final = 20_000
+STEP_BYTES: Final = 4 << 20
+"""A step ends once its calls have this size."""
+STEP_TIMEOUT_S: Final = 30.0
+"""A step that takes longer makes way for other trashes, and is repeated."""
+PAUSE_S: Final = 0.05
+"""Lets a queue that drops messages all the time collect some for one step."""
+RETRY_DELAY_S: Final = 1.0
+
+
+async def empty_trashes(context: JobContext) -> None:
+    """Let the trashes take turns, until cancelled."""
+    logs = context.services.logs
+    while True:
+        logs.trash_found = trio.Event()
+        if not (trashes := logs.list_trashes()):
+            await logs.trash_found.wait()
+            continue
+        counts = [await _try_step(context, *trash) async for trash in paced(trashes)]
+        if max(counts) < STEP_CALLS:
+            await trio.sleep(PAUSE_S if any(counts) else RETRY_DELAY_S)
+
+
+async def _try_step(context: JobContext, queue_log: Shard | LocalTransientLog, uid: int) -> int:
+    """Return how many messages have left the trash."""
+    trash = queue_log.queue_state(uid)
+    if trash is None or not queue_log.is_leader:
+        return 0
+    try:
+        with trio.move_on_after(STEP_TIMEOUT_S):
+            return await _Step(context, queue_log, trash).run()
+    except (OperationError, AmqpError) as error:
+        log.debug("the calls of some dropped messages can't end yet: %s", error)
+    except Exception:
+        log.exception("could not end the calls of some dropped messages; trying again")
+    return 0
+
+
+class _Step:
+    """Handles the first messages of a trash."""
+
+    def __init__(
+        self, context: JobContext, queue_log: Shard | LocalTransientLog, trash: QueueState
+    ) -> None:
+        self._context = context
+        self._log = queue_log
+        self._trash = trash
+        self._leader_epoch = queue_log.leader_epoch
+        self._next_sequence = 0
+        self._sequences: list[int] = []
+        self._calls: list[DroppedCall] = []
+        self._call_bytes = 0
+
+    async def run(self) -> int:
+        trash = self._trash
+        async for _ in paced(range(0, min(trash.live_count, STEP_MESSAGES), READ_MESSAGES)):
+            if not self._is_current:
+                return 0
+            if len(self._calls) >= STEP_CALLS or self._call_bytes >= STEP_BYTES:
+                break
+            self._read_some()
+        if trash.live_count and not self._sequences:
+            return 0
+        # A leader may apply a removal that is then lost with it.
+        await _wait_for(self._log.barrier)
+        await _wait_for(self._log.call_when_committed)
+        if not self._is_current:
+            return 0
+        if self._calls and self._context.catalog.model.queue(trash.vhost, RESULT_STREAM):
+            await end_calls(self._context, trash.vhost, self._calls)
+        command = commands.EmptyTrash(trash.uid, commands.to_bounds(to_ranges(self._sequences)))
+        await _wait_for(partial(self._log.submit, command.encode()))
+        return len(self._sequences)
+
+    @property
+    def _is_current(self) -> bool:
+        is_same_state = self._log.queue_state(self._trash.uid) is self._trash
+        return is_same_state and self._leader_epoch == self._log.leader_epoch
+
+    def _read_some(self) -> None:
+        heads: dict[int, EntryView] = {}
+        messages = list(islice(self._trash.live_from(self._next_sequence), READ_MESSAGES))
+        for sequence, location in messages:
+            self._next_sequence = sequence + 1
+            entry, offset, size = location
+            try:
+                if entry not in heads:
+                    heads[entry] = read_heads(self._log, entry, size)
+                self._read(Record(heads[entry][offset : offset + size]).header, location)
+            except DamagedEntry:
+                if self._log.is_durable:
+                    continue  # It stays until it is repaired.
+            self._sequences.append(sequence)
+            if self._call_bytes >= STEP_BYTES:
+                return
+
+    def _read(self, header: bytes, location: Location) -> None:
+        call = read_dropped_call(
+            self._context,
+            self._trash.vhost,
+            source_uid(self._trash.uid),
+            header,
+            lambda: Record(read_record(self._log, location)),
+        )
+        if call is not None:
+            self._calls.append(call)
+            self._call_bytes += location.size
+
+
+async def _wait_for(start: Callable[[Callable[..., None]], None]) -> None:
+    """Wait until `start` calls back."""
+    done = trio.Event()
+    start(lambda *_: done.set())
+    await done.wait()

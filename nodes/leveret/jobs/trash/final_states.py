@@ -1,0 +1,180 @@
+"""Ends dropped calls, and all that waits for them. Each step may be repeated after a failure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from itertools import batched
+from typing import Final
+
+from leveret.actors import paced
+from leveret.amqp import Properties
+from leveret.broker.key_records import is_held_by
+from leveret.broker.stream_keys import DELETE_HEADER
+from leveret.catalog.commands import DeleteQueue
+from leveret.catalog.model import Queue
+from leveret.jobs.context import JobContext
+from leveret.jobs.publishing import store_messages
+from leveret.jobs.revocations.call_states import read_deciding
+from leveret.jobs.revocations.store import RevocationStore, read_newest
+from leveret.jobs.revocations.waiting_calls import find_calls
+from leveret.jobs.workflows.history import is_run
+from leveret.jobs.workflows.revoked_steps import revoked_record
+from leveret.node.operations.catalog_access import change_catalog_batch
+from leveret.node.operations.errors import OperationError
+from leveret.task_protocol import names, states
+from leveret.task_protocol.calls import Call
+from leveret.task_protocol.entries import CLOSED, record_key
+from leveret.task_protocol.histories import wire
+from leveret.task_protocol.labels import LABELS_HEADER
+from leveret.task_protocol.locks import KEY_HEADER
+from leveret.task_protocol.result_reader import Report
+from leveret.task_protocol.results import (
+    CALL_NUMBER_HEADER,
+    FILTER_VALUE_HEADER,
+    REUSABLE_HEADER,
+    revoked_message,
+)
+
+from .dropped_call import DroppedCall
+
+STEP_CALLS: Final = 500
+CLOCK_ERROR_MAX_MS: Final = 3_600_000
+"""A call's number is a time. One from the far future would block its ID until then."""
+
+
+async def end_calls(context: JobContext, vhost: str, dropped: Sequence[DroppedCall]) -> None:
+    """Give REVOKED to the calls that haven't ended, and have no other message.
+
+    Raises:
+        OperationError: some work may be left, so try again.
+    """
+    failures = [one.call for one in dropped if one.is_discarded_failure]
+    await _delete_records(context, vhost, failures)
+    stored = await _read_open(context, vhost, [one.call for one in dropped])
+    ended = [
+        one
+        for one in dropped
+        if one.call.id in stored and (one.is_pending or stored[one.call.id] is not None)
+    ]
+    await _delete_queues(context, vhost, ended)
+    successors = {call.id: call for one in ended for call in one.successors.calls}
+    for calls in batched(successors.values(), STEP_CALLS, strict=False):
+        await _store_revoked(context, vhost, calls, await _read_open(context, vhost, calls))
+    await _store_revoked(context, vhost, [one.call for one in ended], stored)
+
+
+async def _read_open(
+    context: JobContext, vhost: str, calls: Collection[Call]
+) -> dict[str, Report | None]:
+    """Return the states of those calls that have no message, and no result of a run.
+
+    A call that is REVOKED counts, because what waits for it ends only with its message.
+    """
+    ids = [call.id for call in calls]
+    # The messages come first, because a worker stores a result before it lets go of the message.
+    found = await find_calls(context, vhost, ids, "find")
+    if not found.is_complete:
+        raise OperationError("unavailable", "not all nodes have searched their queues")
+    deciding = await read_deciding(context, vhost, ids)
+    open_calls: dict[str, Report | None] = {}
+    async for call in paced(calls):
+        if call.id in found.names:
+            continue
+        if call.id not in deciding:
+            open_calls[call.id] = None
+            continue
+        report = Report.from_headers(deciding[call.id].headers or {})
+        is_replaced = 0 < _number_of(call) < report.call_number
+        if not is_replaced and (report.state == states.REVOKED or not report.is_final):
+            open_calls[call.id] = report
+    return open_calls
+
+
+async def _delete_queues(context: JobContext, vhost: str, ended: Sequence[DroppedCall]) -> None:
+    """Free unique keys. Delete chords, which then take no further parts and never send a body."""
+    model = context.catalog.model
+    queues: dict[int, Queue] = {}
+    for one in ended:
+        key = model.queue(vhost, str(one.call.headers.get(KEY_HEADER, "")))
+        if key and key.name.startswith(names.KEY_QUEUE_PREFIX) and is_held_by(key, one.call.id):
+            queues[key.uid] = key
+        for group_id in one.successors.chords:
+            for suffix in ("", names.CHORD_BODY_SUFFIX):
+                if chord := model.queue(vhost, f"{names.CHORD_QUEUE_PREFIX}{group_id}{suffix}"):
+                    queues[chord.uid] = chord
+    if queues:
+        deletions = [DeleteQueue(vhost, queue.name, uid) for uid, queue in queues.items()]
+        await change_catalog_batch(context, deletions)
+
+
+async def _store_revoked(
+    context: JobContext, vhost: str, calls: Iterable[Call], stored: Mapping[str, Report | None]
+) -> None:
+    """Tell the runs and the readers of those calls that are in `stored`."""
+    ended = {call.id: call for call in calls if call.id in stored}
+    await _end_steps(context, vhost, [call for call in ended.values() if call.run])
+    # A call that ignores its result needs none, unless a reader may wait for more of its output.
+    unseen = {
+        record_key(id_): id_
+        for id_, call in ended.items()
+        if stored[id_] is None and (call.run or call.headers.get("ignore_result"))
+    }
+    for key, newest in (await read_newest(context, vhost, names.RESULT_STREAM, unseen)).items():
+        headers = newest.headers or {}
+        if DELETE_HEADER not in headers and Report.from_headers(headers).state != CLOSED:
+            del unseen[key]
+    skipped = set(unseen.values())
+    messages = [
+        _revoked_message(call, report, context.services.now_ms())
+        async for id_, call in paced(ended.items())
+        if id_ not in skipped and not ((report := stored[id_]) and report.is_final)
+    ]
+    await store_messages(context, vhost, messages, names.RESULT_STREAM)
+    await RevocationStore(context, vhost).close(ended)  # No worker will, without a message.
+
+
+def _revoked_message(call: Call, old: Report | None, now_ms: int) -> tuple[Properties, bytes]:
+    properties, body = revoked_message(call.id, call.name)
+    assert properties.headers is not None
+    # With its number, the state doesn't hit a later call that is taking the ID right now.
+    number = min(_number_of(call), (now_ms + CLOCK_ERROR_MAX_MS) * 1000)
+    if number := max(number, 0 if old is None else old.call_number):
+        properties.headers[CALL_NUMBER_HEADER] = number
+    if call.properties.reply_to != names.RESULT_STREAM:  # Celery's callers may use the ID again.
+        properties.headers[REUSABLE_HEADER] = True
+    if LABELS_HEADER in call.headers:
+        properties.headers[LABELS_HEADER] = call.headers[LABELS_HEADER]
+    return properties, body
+
+
+async def _end_steps(context: JobContext, vhost: str, steps: Iterable[Call]) -> None:
+    """Fail the steps, as a revocation does. The first result in a history wins."""
+    by_run = defaultdict[str, list[str]](list)
+    for step in steps:
+        by_run[step.run].append(step.id)
+    for name, keys in by_run.items():
+        run = context.catalog.model.queue(vhost, name)
+        if run is not None and is_run(context, run):
+            now_ms = context.services.now_ms()
+            records = [revoked_record(run, key) for key in keys]
+            messages = [(wire.encode(record, now_ms), record.body) for record in records]
+            await store_messages(context, vhost, messages, name, name.partition("/")[0])
+
+
+async def _delete_records(context: JobContext, vhost: str, calls: Iterable[Call]) -> None:
+    """Delete the output and the log of failed calls. Their results stay."""
+    numbers = {record_key(call.id): _number_of(call) for call in calls}
+    tombstones = []
+    for key, newest in (await read_newest(context, vhost, names.RESULT_STREAM, numbers)).items():
+        stored = newest.headers or {}
+        is_of_later_call = Report.from_headers(stored).call_number > numbers[key]
+        if DELETE_HEADER not in stored and not is_of_later_call:
+            tombstone = Properties(correlation_id=key, delivery_mode=2)
+            tombstone.headers = {FILTER_VALUE_HEADER: key, DELETE_HEADER: True}
+            tombstones.append((tombstone, b""))
+    await store_messages(context, vhost, tombstones, names.RESULT_STREAM)
+
+
+def _number_of(call: Call) -> int:
+    return Report.from_headers(call.headers).call_number

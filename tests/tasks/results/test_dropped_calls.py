@@ -1,0 +1,255 @@
+"""However a call's message leaves its queue unrun, the call ends, with all that waits for it."""
+
+from contextlib import asynccontextmanager
+from unittest.mock import PropertyMock, patch
+
+import pytest
+import trio
+
+from leveret.broker.queues.logs.shard import Shard
+from leveret.client import Properties, connect
+from leveret.jobs.revocations.confirmation import read_states
+from leveret.jobs.trash import emptier
+from leveret.node.operations.errors import OperationError
+from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX, RESULT_STREAM
+from leveret.tasks import chain, chord
+from leveret.tasks.exceptions import TaskRevokedError
+from leveret.testing.tasks import worker
+from tests.support.http_api import managed
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+DEAD_END = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "nowhere"}
+TO_MORGUE = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "morgue"}
+
+
+@pytest.fixture
+def feed(app):
+    @app.task(name="feed")
+    async def feed(seconds=0):
+        await trio.sleep(seconds)
+        return "fed"
+
+    return feed
+
+
+@asynccontextmanager
+async def farm(nodes=1, *, durable=True, **arguments):
+    """Run a cluster with results and the queue `farm`. Yield it and a channel."""
+    async with managed(nodes) as here, connect(here.cluster.urls) as one, one.channel() as channel:
+        await channel.declare_queue(RESULT_STREAM, arguments={"x-queue-type": "stream"})
+        await channel.declare_queue("farm", durable=durable, arguments=arguments)
+        yield here, channel
+
+
+async def send(channel, *ids, **headers) -> None:
+    for id_ in ids:
+        call = {"task": "feed", "id": id_, **headers}
+        properties = Properties(correlation_id=id_, reply_to=RESULT_STREAM, headers=call)
+        await channel.publish(b"[[], {}, {}]", "farm", properties=properties)
+
+
+async def revoked(here, *ids) -> set[str]:
+    """Wait until all trashes are empty, and return the revoked ones among these calls."""
+    await trio.sleep(10)
+    nodes = [here.parts[number] for number in here.cluster.running]
+    assert not [trash for node in nodes for trash in node.services.logs.list_trashes()]
+    stored = await read_states(nodes[0], "/", ids)
+    return {id_ for id_ in stored if stored[id_].state == "REVOKED"}
+
+
+async def assert_revoked(*results) -> None:
+    for result in results:
+        with trio.fail_after(5), pytest.raises(TaskRevokedError):
+            await result
+
+
+@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize(
+    ("reason", "arguments"),
+    [
+        ("purged", {}),
+        ("deleted", {}),
+        ("deleted", {"x-expires": 1_000}),
+        ("expired", {"x-message-ttl": 1_000}),
+        ("expired", {"x-message-ttl": 1_000, **DEAD_END}),
+        ("maxlen", {"x-max-length": 0}),
+    ],
+)
+async def test_a_dropped_call_is_revoked(leveret_drops, reason, arguments, durable):
+    leveret_drops.expect(reason, "farm", count=3)
+    async with farm(durable=durable, **arguments) as (here, channel):
+        await channel.publish(b'{"hello": 1}', "farm")
+        await send(channel, "a", "b")
+        if reason == "purged":
+            assert 3 == await channel.purge_queue("farm")
+        elif not arguments:
+            assert 3 == await channel.delete_queue("farm")
+        assert {"a", "b"} == await revoked(here, "a", "b")
+
+
+async def test_a_call_beyond_the_delivery_limit_is_revoked(leveret_drops):
+    leveret_drops.expect("delivery_limit", "farm")
+    async with farm(**{"x-queue-type": "quorum", "x-delivery-limit": 0}) as (here, channel):
+        await send(channel, "a")
+        async with connect(here.cluster.url) as other, other.channel() as crashing:
+            await (await crashing.get("farm")).reject(requeue=True)
+        assert {"a"} == await revoked(here, "a")
+
+
+async def test_a_dead_letter_ends_only_when_it_is_dropped_too(leveret_drops):
+    leveret_drops.expect("purged", "morgue")
+    async with farm(**{"x-message-ttl": 1_000, **TO_MORGUE}) as (here, channel):
+        await channel.declare_queue("morgue")
+        await send(channel, "a")
+        assert not await revoked(here, "a")
+        assert 1 == await channel.purge_queue("morgue")
+        assert {"a"} == await revoked(here, "a")
+
+
+async def test_a_deleted_queue_ends_delayed_calls_but_no_held_ones(leveret_drops):
+    leveret_drops.expect("deleted", "farm")
+    async with farm() as (here, channel):
+        await send(channel, "held", "ready")
+        await send(channel, "delayed", **{"x-delay": 3_600_000})
+        await channel.get("farm")
+        await here.api.call("DELETE", "/api/queues/%2F/farm")
+        await channel.declare_queue("farm")
+        assert {"ready", "delayed"} == await revoked(here, "held", "ready", "delayed")
+
+
+async def test_a_queue_that_is_deleted_just_before_a_crash_ends_its_calls(leveret_drops):
+    leveret_drops.expect("deleted", "farm")
+    async with farm() as (here, channel):
+        await send(channel, "a")
+        with patch.object(Shard, "is_leader", PropertyMock(return_value=False)):
+            await here.api.call("DELETE", "/api/queues/%2F/farm")
+            await here.cluster.kill(1)
+        await here.cluster.start(1)
+        assert {"a"} == await revoked(here, "a")
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
+async def test_another_leader_finishes_the_work_in_small_steps(leveret_drops, monkeypatch, nodes):
+    async def end_some_and_hang(context, vhost, calls):
+        steps.append(len(calls))
+        if len(steps) == 2:
+            hanging.append(context.services.node)
+            is_hanging.set()
+            await trio.sleep_forever()
+        await end_calls(context, vhost, calls)
+
+    steps = []
+    hanging = []
+    is_hanging = trio.Event()
+    end_calls = emptier.end_calls
+    monkeypatch.setattr(emptier, "end_calls", end_some_and_hang)
+    monkeypatch.setattr(emptier, "STEP_CALLS", 4)
+    monkeypatch.setattr(emptier, "READ_MESSAGES", 2)
+    leveret_drops.expect("purged", "farm")
+    ids = [f"call-{number}" for number in range(10)]
+    async with farm(nodes) as (here, channel):
+        await send(channel, *ids)
+        assert 10 == await channel.purge_queue("farm")
+        await is_hanging.wait()
+        await here.cluster.kill(hanging[0])
+        if nodes == 1:
+            await here.cluster.start(1)
+        assert set(ids) == await revoked(here, *ids)
+
+    assert [4, 4, 4, 2] == steps
+
+
+async def test_calls_end_late_if_their_states_cannot_be_stored(leveret_drops):
+    leveret_drops.expect("purged", "farm")
+    refusal = OperationError("unavailable", "no leader")
+    async with farm() as (here, channel):
+        await send(channel, "a")
+        with patch("leveret.jobs.trash.final_states.store_messages", side_effect=refusal):
+            assert 1 == await channel.purge_queue("farm")
+            await trio.sleep(10)
+            assert not await read_states(here.parts[1], "/", ["a"])
+        assert {"a"} == await revoked(here, "a")
+
+
+async def test_a_virtual_host_without_results_has_no_trash(leveret_drops):
+    leveret_drops.expect("purged", "farm")
+    async with farm() as (_, channel):
+        await channel.delete_queue(RESULT_STREAM)
+        await send(channel, "a")
+        with patch.object(emptier, "_Step") as step:
+            assert 1 == await channel.purge_queue("farm")
+            await trio.sleep(5)
+
+    assert not step.called
+
+
+async def test_a_call_that_ignores_its_result_gets_none(leveret_drops):
+    leveret_drops.expect("purged", "farm")
+    async with farm() as (here, channel):
+        await send(channel, "a", ignore_result=True)
+        await channel.purge_queue("farm")
+        assert not await revoked(here, "a")
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+async def test_a_purge_ends_chains_and_chords_and_frees_keys(app, feed, leveret_drops, is_revoked):
+    @app.task(name="once", unique=True)
+    async def once(): ...
+
+    leveret_drops.expect("purged", "celery")
+    later = [feed.si().set(task_id=f"later-{number}") for number in range(5)]
+    async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            await chord([feed.si(), feed.si()], later[0]).send()
+            first = feed.si().set(task_id="first")
+            await chain(first, later[1], chord(later[2:4], later[4])).send()
+            unique = await once.send()
+            if is_revoked:
+                await here.api.call("POST", "/api/tasks/%2F/first/revoke")
+            assert 4 == await channel.purge_queue("celery")
+            await assert_revoked(unique, *(app.AsyncResult(one.id) for one in later))
+        names = [queue.name for queue in here.parts[1].catalog.model.queues("/")]
+
+    assert not [name for name in names if name.startswith((CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX))]
+
+
+async def test_a_running_call_outlives_its_queue(app, feed, leveret_drops):
+    leveret_drops.expect("deleted", "celery")
+    async with managed() as here, worker(app, here.cluster.url):
+        result = await chain(feed.si(20), feed.si()).send()
+        await trio.sleep(5)
+        await here.api.call("DELETE", "/api/queues/%2F/celery")
+        assert "fed" == await result
+
+
+async def test_a_purged_id_can_be_used_again_at_once(app, feed, leveret_drops):
+    leveret_drops.expect("purged", "celery")
+    async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            await feed.s().set(task_id="a").send()
+            await channel.purge_queue("celery")
+            await feed.s().set(task_id="a").send()
+        async with worker(app, here.cluster.url):
+            assert "fed" == await app.AsyncResult("a")
+
+
+async def test_a_workflow_hears_that_its_step_was_purged(app, leveret_drops):
+    @app.task(name="report", queue="reports")
+    async def report(): ...
+
+    @app.workflow(name="reporting")
+    async def reporting(flow):
+        try:
+            await flow.call(report)
+        except TaskRevokedError:
+            return "gave up"
+
+    leveret_drops.expect("purged", "reports")
+    async with managed() as here, worker(app, here.cluster.url, queues=["celery"]):
+        run = await reporting.start_async("1")
+        await trio.sleep(5)
+        await here.api.call("DELETE", "/api/queues/%2F/reports/contents")
+        with trio.fail_after(10):
+            assert "gave up" == await run
