@@ -5,7 +5,7 @@ holds, or its grace period ends. Its messages stay held meanwhile, by consumers 
 A new leader doesn't know who has what. So it holds, as *unclaimed*, what its sessions may have.
 A purge *marks* the messages that are kept like this. They are dropped, unless they are resumed.
 
-Spec: docs/decisions/0022-tasks-use-ordinary-messaging.md.
+Spec: docs/decisions/0045-a-consumer-can-resume.md.
 """
 
 from __future__ import annotations
