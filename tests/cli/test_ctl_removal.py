@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import json
-from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
 from leveret.cli.main import cli
 from leveret.client import Properties, blocking
-from leveret.management.operations.queues import call_purge, removal_commands
-from leveret.management.operations.queues.listing import delete_queue
 from leveret.task_protocol.names import RESULT_STREAM
 from tests.support.nodes import node
 from tests.support.waiting import wait_until
@@ -37,6 +34,11 @@ def test_removed_calls_are_revoked(tmp_path) -> None:
         [row] = (one for one in ctl("list_queues", "name", "balance") if one["name"] == "farm")
         return row["balance"]["present_by_state"]
 
+    def wait_for_results(count: int) -> None:
+        wait_until(
+            lambda: count == channel.declare_queue(RESULT_STREAM, passive=True).message_count
+        )
+
     broker = node(tmp_path)
     broker.start()
     try:
@@ -47,6 +49,7 @@ def test_removed_calls_are_revoked(tmp_path) -> None:
             send_call(channel, "ready")
             send_call(channel, "delayed", **{"x-delay": 3_600_000})
             assert {"messages": 1} == ctl("purge_queue", "farm")
+            wait_for_results(1)
             assert "REVOKED" == ctl("show_call", "ready")["state"]
             assert "PENDING" == ctl("show_call", "delayed")["state"]
 
@@ -56,18 +59,8 @@ def test_removed_calls_are_revoked(tmp_path) -> None:
             assert {"messages": 1} == ctl("purge_queue", "farm")
 
             assert {"outcome": "deleted"} == ctl("delete_queue", "farm")
+            wait_for_results(2)
             assert "REVOKED" == ctl("show_call", "delayed")["state"]
             assert "farm" not in [one["name"] for one in ctl("list_queues", "name")]
     finally:
         broker.kill()
-
-
-def test_a_queue_is_deleted_although_callers_keep_filling_it() -> None:
-    step = call_purge.PurgeProgress(messages=call_purge.SELECTED_CALLS_MAX, has_more=True)
-    target = Mock()
-    target.invoke.side_effect = Mock(rows=[]), call_purge.CallSelection(7, 1, ""), step, step, None
-
-    removal_commands._delete_command(target, "/", "farm", if_empty=False, if_unused=False)
-
-    assert (delete_queue,) == target.invoke.call_args.args
-    assert "not revoked" in target.warn.call_args.args[0]

@@ -170,7 +170,8 @@ class CatalogFollower:
             )
         if goes_to_trash(self._catalog.model, queue, kind, encode_removal("deleted")):
             actor_state = self._services.directory.actor_states.get(queue.uid)
-            trash_deleted_queue(log, state, queue.vhost, actor_state and actor_state.leader)
+            leader = None if actor_state is None else actor_state.leader
+            trash_deleted_queue(log, state, queue.vhost, leader)
 
     def _apply_policy_changes(self) -> None:
         """Update the queues whose effective policy has changed."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from leveret.consensus import Durability
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.transport import Format
 
@@ -54,7 +53,7 @@ def trash_deleted_queue(
     lasts = [*(low - 1 for low, _ in in_use), UNBOUNDED]
     ranges = [(first, last) for first, last in zip(firsts, lasts, strict=True) if first <= last]
     command = commands.drop(state.uid, ranges, encode_removal("deleted"), vhost)
-    log.submit(command, lambda _: None, Durability.SYNCED_DEFERRED)
+    log.submit(command, lambda _: None)
 
 
 def _possibly_held(state: QueueState) -> list[Range]:

@@ -72,5 +72,7 @@ class JobContext(CoreContext):
     cancelled_runs: RunRequests = field(default_factory=RunRequests)
     """The runs whose wake-ups should overtake the others, in the queues that this node leads."""
     calls: CallIndex
+    trashes_without_calls: set[int] = field(default_factory=set)
+    """The trashes whose last step has found only ordinary messages, and has read them all."""
     expiring_runs: dict[tuple[str, str], set[str]] = field(default_factory=dict)
     """The failed runs that will soon be deleted, by vhost and wake-up queue."""

@@ -182,7 +182,17 @@ async def end_local_watch(
     announced = await _announced(context, vhost, keys)
     arrived = context.calls.end_watch(watch)
     is_complete = arrived is not None and not timeout.cancelled_caught
+    is_complete = is_complete and not _may_be_ending_calls(context, vhost)
     return FoundKeys(list(announced.union(arrived or ())), groups=groups, is_complete=is_complete)
+
+
+def _may_be_ending_calls(context: JobContext, vhost: str) -> bool:
+    """Return whether a dropped call may still wait for its final state."""
+    trashes = context.services.logs.list_trashes()
+    states = (
+        log.queue_state(uid) for log, uid in trashes if uid not in context.trashes_without_calls
+    )
+    return any(state is not None and state.vhost == vhost for state in states)
 
 
 async def _announced(context: JobContext, vhost: str, ids: list[str]) -> set[str]:

@@ -95,7 +95,7 @@ def body_keys(call: Call, body: bytes) -> set[str]:
     """Return the keys of all that follows a call: its chain, its callbacks and its chord's body."""
     if is_plain(call, body[-TAIL_BYTES:]):
         return set()
-    plain = _decompress(call, body)
+    plain = decompress(call, body)
     content_type = call.properties.content_type
     if plain is not None and content_type in _LITERAL_TYPES and b"subtask_type" not in plain:
         return set()  # Every signature has this field.
@@ -120,7 +120,8 @@ def _is_built_in(call: Call) -> bool:
     return str(call.headers["task"]).startswith("celery.")
 
 
-def _decompress(call: Call, body: bytes) -> bytes | None:
+def decompress(call: Call, body: bytes) -> bytes | None:
+    """Return a call's body as it was serialized, or None if it is malformed or too large."""
     if not (method := call.headers.get("compression")):
         return body
     if (make_decompressor := _DECOMPRESSORS.get(str(method))) is None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
@@ -11,10 +10,9 @@ import msgspec
 
 from leveret.amqp import Properties
 
+from .call_keys import TAIL_BYTES, decompress, is_plain
 from .calls import Call
 
-_NO_SUCCESSORS: Final = re.compile(rb'"chain": ?null, ?"chord": ?null}]$')
-_TAIL_BYTES: Final = 40
 _MEMBER_KEYS: Final = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}
 
 
@@ -22,18 +20,19 @@ class Successors(NamedTuple):
     """What waits for a call.
 
     calls: those whose results somebody may read.
-    chords: the group IDs of the chords.
+    chords: the IDs of the groups that may be the headers of chords.
     """
 
     calls: list[Call]
     chords: list[str]
 
 
-def read_successors(content_type: str | None, body: bytes, group_id: object) -> Successors:
-    """Return a call's successors. A body that isn't plain JSON or MessagePack names none."""
-    found = Successors([], [])
+def read_successors(call: Call, body: bytes) -> Successors:
+    """Return a call's successors. If its body can't be read, only its own chord is known."""
+    own_chords = [call.group] if call.group else []
+    found = Successors([], own_chords.copy())
     try:
-        embed = _decode_embed(content_type, body)
+        embed = _decode_embed(call, body)
         for signature in _flatten([embed.get("chain"), embed.get("chord")]):
             options = signature.get("options") or {}
             if options.get("chord") and options.get("group_id"):
@@ -44,19 +43,17 @@ def read_successors(content_type: str | None, body: bytes, group_id: object) -> 
                 properties = Properties(reply_to=str(options["reply_to"]))
                 headers = {"task": str(signature.get("task"))}
                 found.calls.append(Call(str(options["task_id"]), properties, headers))
-        if embed.get("chord") and group_id:
-            found.chords.append(str(group_id))
     except ValueError, TypeError, LookupError, AttributeError, RecursionError:
-        return Successors([], [])  # Anybody can publish anything with a task's headers.
+        return Successors([], own_chords)  # Anybody can publish anything with a task's headers.
     return found
 
 
-def _decode_embed(content_type: str | None, body: bytes) -> Any:  # noqa: ANN401 - as published
-    if content_type == "application/x-msgpack":
-        return msgspec.msgpack.decode(body)[2]
-    if content_type != "application/json" or _NO_SUCCESSORS.search(body[-_TAIL_BYTES:]):
+def _decode_embed(call: Call, body: bytes) -> Any:  # noqa: ANN401 - as published
+    if is_plain(call, body[-TAIL_BYTES:]) or (plain := decompress(call, body)) is None:
         return {}
-    return json.loads(body)[2]
+    if call.properties.content_type == "application/x-msgpack":
+        return msgspec.msgpack.decode(plain)[2]
+    return json.loads(plain)[2] if call.properties.content_type == "application/json" else {}
 
 
 def _flatten(value: object) -> Iterator[Mapping[str, Any]]:

@@ -461,6 +461,8 @@ class Control:
         has_unique_tasks = any(task.unique for task in self.app.tasks.values())
         if has_unique_tasks:
             require_own_broker(self.app, {"connection": connection})
+        # Leveret's nodes free the keys themselves. Elsewhere, only the messages name them.
+        frees_keys = has_unique_tasks and not self.app._transports.blocking.supports_result_stream
         with channel_for(self.app, {"connection": connection}) as channel:
             for queue in self.app.routes.consumed_queues():
                 # Skip broadcast queues. Each worker has its own copy, which is deleted when the
@@ -471,7 +473,7 @@ class Control:
                     remaining = channel.declare_queue(queue.name, passive=True).message_count
                 except NotFound:  # no worker or caller has declared the queue yet
                     continue
-                if has_unique_tasks and remaining:
+                if frees_keys and remaining:
                     with channel.consume(queue.name, timeout_s=REPLY_TIMEOUT_S) as messages:
                         for message in messages:
                             message.ack()

@@ -7,15 +7,12 @@ import trio
 
 from leveret.client import Properties, connect
 from leveret.jobs.revocations.confirmation import read_states
-from leveret.management.operations.monitoring import failed_calls
 from leveret.management.operations.queues.actions import cancel_delayed, discard_messages
-from leveret.management.operations.queues.call_purge import select_calls
 from leveret.management.operations.queues.deletion import delete_previewed_queue, preview_deletion
 from leveret.management.operations.queues.message_groups import purge_message_group
 from leveret.management.operations.queues.messages import peek
 from leveret.management.operations.queues.selection import purge_selection, select_messages
 from leveret.node.operations.errors import OperationError
-from leveret.node.operations.leaders import LeaderTooOld, call_queue_leader
 from leveret.server import boot
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
@@ -23,7 +20,7 @@ from leveret.tasks import chain, chord
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
-from tests.support.management.failed_calls import CALLS, KEPT, Mailer, add_user, change_all
+from tests.support.management.failed_calls import CALLS, KEPT, add_user
 
 
 @pytest.fixture
@@ -195,28 +192,11 @@ async def test_a_failed_call_is_discarded_with_its_record(app, autojump_clock, l
     assert not any(one["record"]["attempts"] for one in calls)
 
 
-async def test_a_leader_without_records_still_discards_failed_calls(
-    autojump_clock, leveret_drops, monkeypatch
-):
-    async def call_old_leader(*arguments, **named):
-        if "deletes_records" in named:
-            raise LeaderTooOld("unavailable", "too old")
-        return await call_queue_leader(*arguments, **named)
-
-    monkeypatch.setattr(failed_calls, "call_queue_leader", call_old_leader)
-    leveret_drops.expect("cancelled", KEPT)
-    mailer = Mailer()
-    async with managed() as here, worker(mailer.app, here.cluster.url):
-        await mailer.send("ann")
-        assert 1 == await change_all(here.api, f"{CALLS}/discard")
-
-
 @pytest.fixture
-def remove(contexts, leveret_drops, autojump_clock, monkeypatch):
-    """Remove what waits in the queue `celery` as the page does, two messages in each step."""
+def remove(contexts, leveret_drops, autojump_clock):
+    """Remove what waits in the queue `celery` as the page does."""
     leveret_drops.expect("purged", "celery")
-    monkeypatch.setattr("leveret.broker.queues.actions.selection.SCAN_MESSAGES_MAX", 2)
-    monkeypatch.setattr("leveret.management.operations.queues.call_purge.PURGE_TIME_LIMIT_S", 0)
+    leveret_drops.expect("deleted", "celery")
 
     async def remove(way, meanwhile=trio.lowlevel.checkpoint, **group):
         queue = contexts[0], "/", "celery"
@@ -227,10 +207,7 @@ def remove(contexts, leveret_drops, autojump_clock, monkeypatch):
             seen = await preview_deletion(*queue)
             step = partial(delete_previewed_queue, *queue, seen.queue_id, seen.until)
         await meanwhile()
-        steps = [await step()]
-        while steps[-1].has_more:
-            steps.append(await step())
-        assert seen.messages == sum(one.messages for one in steps)
+        assert seen.messages == (await step()).messages
         return seen.messages
 
     return remove
@@ -287,17 +264,6 @@ async def test_a_call_that_starts_behind_the_dialog_is_not_revoked(
         assert {} == await read_states(contexts[0], "/", [taken.id, later.id])
 
 
-async def test_a_command_revokes_no_flood_of_calls(
-    app, feed, contexts, leveret_broker, monkeypatch
-):
-    monkeypatch.setattr("leveret.management.operations.queues.call_purge.SELECTED_CALLS_MAX", 1)
-    app.conf.broker_url = leveret_broker.url
-    async with app.open():
-        for obstacle in ("", "there are more than 1"):
-            await feed.send()
-            assert obstacle == (await select_calls(contexts[0], "/", "celery")).obstacle
-
-
 async def test_a_queue_with_a_new_call_keeps_all_its_calls(app, feed, remove, leveret_broker):
     app.conf.broker_url = leveret_broker.url
     async with app.open():
@@ -315,6 +281,7 @@ async def test_only_the_calls_of_a_purged_group_are_revoked(
         calls = [await feed.s().set(headers={"x-message-group": key}).send() for key in "abcabc"]
         assert 2 == await remove("purge", group="a")
         assert 2 == (await purge_message_group(contexts[0], "/", "celery", "b")).messages
+        await trio.sleep(5)
         stored = await read_states(contexts[0], "/", [one.id for one in calls])
 
     assert [True, True, False] * 2 == [one.id in stored for one in calls]

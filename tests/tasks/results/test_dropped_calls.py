@@ -8,6 +8,7 @@ import trio
 
 from leveret.broker.queues.logs.shard import Shard
 from leveret.client import Properties, connect
+from leveret.jobs.lookup import look_up
 from leveret.jobs.revocations.confirmation import read_states
 from leveret.jobs.trash import emptier
 from leveret.node.operations.errors import OperationError
@@ -15,6 +16,7 @@ from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX, RE
 from leveret.tasks import chain, chord
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.testing.tasks import worker
+from leveret.transport.formats import NEWEST_FORMAT, Format
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -168,7 +170,38 @@ async def test_calls_end_late_if_their_states_cannot_be_stored(leveret_drops):
             assert 1 == await channel.purge_queue("farm")
             await trio.sleep(10)
             assert not await read_states(here.parts[1], "/", ["a"])
+            assert {"a": "unread"} == await look_up(here.parts[1], "/", ["a"])
         assert {"a"} == await revoked(here, "a")
+
+
+async def test_an_operator_cannot_remove_calls_until_the_upgrade_is_complete(
+    leveret_drops, monkeypatch
+):
+    leveret_drops.expect("purged", "farm")
+    monkeypatch.setattr(Format, "TRASH", NEWEST_FORMAT + 1)
+    async with farm() as (here, channel):
+        await channel.publish(b"", "farm")
+        await send(channel, "a")
+        for method, path, fields in [
+            ("DELETE", "", None),
+            ("DELETE", "/contents", None),
+            ("POST", "/discard", {"sequences": [2]}),
+            ("POST", "/purge", {"bounds": [1, 2], "queue_id": 0}),
+            ("POST", "/search", {"header": "id=a", "delete": True}),
+        ]:
+            reply = await here.api.call(method, f"/api/queues/%2F/farm{path}", fields)
+            assert b"upgrade is complete" in reply.body
+        assert 2 == await channel.purge_queue("farm")
+        assert not await revoked(here, "a")
+
+
+async def test_calls_end_during_an_alarm(leveret_drops):
+    leveret_drops.expect("purged", "farm")
+    async with farm() as (here, channel):
+        await send(channel, "a")
+        with patch.object(here.parts[1].alarms, "reason", "low on disk"):
+            await channel.purge_queue("farm")
+            assert {"a"} == await revoked(here, "a")
 
 
 async def test_a_virtual_host_without_results_has_no_trash(leveret_drops):
@@ -191,8 +224,12 @@ async def test_a_call_that_ignores_its_result_gets_none(leveret_drops):
         assert not await revoked(here, "a")
 
 
-@pytest.mark.parametrize("is_revoked", [False, True])
-async def test_a_purge_ends_chains_and_chords_and_frees_keys(app, feed, leveret_drops, is_revoked):
+@pytest.mark.parametrize(("is_revoked", "compression"), [(False, None), (True, "zlib")])
+async def test_a_purge_ends_chains_and_chords_and_frees_keys(
+    app, feed, leveret_drops, is_revoked, compression
+):
+    app.conf.task_compression = compression
+
     @app.task(name="once", unique=True)
     async def once(): ...
 

@@ -15,7 +15,6 @@ from leveret.node.operations.operation import node_operation
 from leveret.task_protocol.labels import Labels
 
 from .batches import BATCH_TIME_LIMIT_S, BatchResult, Cursor
-from .discarded_records import delete_records
 from .failure_records import FailedCall, FailureFilter, FailureGroup, FailureMatcher
 from .removal import discard_local_messages, move_local_messages
 
@@ -83,16 +82,13 @@ async def remove_local_failures(
     sequences: list[int],
     destination: int | None,
     *,
-    deletes_records: bool = False,
+    deletes_records: bool = False,  # noqa: ARG001 - only a leader of version 2 needs it
 ) -> int:
     """Move or delete those of these calls that are still kept, and return their number."""
-    queue = context.catalog.model.queue_by_uid(uid)
     total = 0
     while sequences:
         if destination is None:
             deletion = await discard_local_messages(context, uid, sequences)
-            if queue is not None and deletes_records:
-                await delete_records(context, queue, deletion.calls)
             count = deletion.messages
         else:
             moved = await move_local_messages(

@@ -19,13 +19,14 @@ from leveret.broker.queues.actions.operator_actions import (
     LeaderBusy,
 )
 from leveret.broker.queues.actions.selection import SequenceSet
+from leveret.broker.stream_arguments import is_stream
+from leveret.catalog.model import Queue
 from leveret.jobs.context import JobContext
-from leveret.jobs.index.call_index import DeletedCall
 from leveret.node.operations.errors import OperationError
-from leveret.node.operations.leaders import run_as_leader
+from leveret.node.operations.leaders import call_queue_leader, run_as_leader
 from leveret.node.operations.operation import node_operation
-
-from .deleted_calls import read_calls
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.transport import Format
 
 
 class MoveResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,26 +46,52 @@ class Deletion(msgspec.Struct, frozen=True):
     """The result of a deletion by a queue's leader."""
 
     messages: int
-    calls: list[DeletedCall] = []
+
+
+async def refuse_until_upgraded(context: JobContext, queue: Queue) -> None:
+    """Keep an operator from removing calls that no node could end yet."""
+    model = context.catalog.model
+    if model.format >= Format.TRASH or model.queue(queue.vhost, RESULT_STREAM) is None:
+        return
+    if is_stream(queue) or traits_of(queue).keeps_failures_of:
+        return
+    try:
+        has_calls = await call_queue_leader(context, queue, has_local_calls)
+    except OperationError:
+        return  # A queue without a leader must still be deletable.
+    if has_calls:
+        raise OperationError(
+            "refused",
+            f'queue "{queue.name}" has calls of tasks, which nodes can end only once the '
+            "cluster's upgrade is complete",
+            remedy="complete the upgrade, or revoke the calls. `leveret purge` removes them now, "
+            "but leaves their states as they are",
+        )
+
+
+@node_operation("node find_end_of_calls")
+async def has_local_calls(context: JobContext, uid: int) -> int:
+    """Return whether a queue that this node leads has calls. Version 2 replies with a number."""
+    queue = context.catalog.model.queue_by_uid(uid)
+    return int(queue is not None and await context.calls.has_calls(queue))
 
 
 async def delete_chosen(
-    context: JobContext, uid: int, sequences: list[int], action: CancelDelayed | DiscardMessages
+    context: JobContext, uid: int, action: CancelDelayed | DiscardMessages
 ) -> Deletion:
-    """Run a deletion on a queue that this node leads, and return the calls that it deleted."""
-    calls = await read_calls(context, uid, sequences)
+    """Run a deletion on a queue that this node leads."""
+    if (queue := context.catalog.model.queue_by_uid(uid)) is not None:
+        await refuse_until_upgraded(context, queue)
     try:
-        count = await run_as_leader(context, uid, action)
+        return Deletion(await run_as_leader(context, uid, action))
     except LeaderBusy:
         raise queue_busy_error() from None
-    deleted = [calls[sequence] for sequence in action.chosen if sequence in calls]
-    return Deletion(count, deleted)
 
 
 @node_operation("node discard_messages")
 async def discard_local_messages(context: JobContext, uid: int, sequences: list[int]) -> Deletion:
     """Delete messages of a queue that this node leads."""
-    return await delete_chosen(context, uid, sequences, DiscardMessages(sequences))
+    return await delete_chosen(context, uid, DiscardMessages(sequences))
 
 
 @node_operation("node move_messages")

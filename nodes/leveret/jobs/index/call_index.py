@@ -14,7 +14,6 @@ from functools import cache, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 import trio
 
 from leveret.actors import paced
@@ -71,24 +70,6 @@ def _read_keys(queue: Queue, log: QueueLog, _: int, location: Location, header: 
     if any(origins) and queue.name not in origins:
         keys.add(_DEAD_LETTER)
     return keys
-
-
-class DeletedCall(msgspec.Struct, array_like=True):
-    """A call whose message is deleted.
-
-    is_pending: whether it is known not to have ended, even if it has no stored state.
-    successors: the tasks' names, by the IDs of the calls that wait for it in a chain or chord.
-    chords: the group IDs of the chords that wait for it or for its successors.
-    number: tells it apart from other calls with its ID.
-    """
-
-    id: str
-    name: str
-    is_pending: bool
-    ignores_result: bool
-    successors: dict[str, str] = {}
-    chords: list[str] = []
-    number: int = 0
 
 
 @dataclass(slots=True)

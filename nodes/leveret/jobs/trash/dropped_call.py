@@ -48,7 +48,7 @@ def read_dropped_call(
     )
     return DroppedCall(
         call,
-        read_successors(call.properties.content_type, body, call.group),
+        read_successors(call, body),
         # Other messages may be left from a call that ended so long ago that its result has expired.
         is_pending=is_only_copy and not has_failed and not _was_rejected(call),
         is_discarded_failure=has_failed and (traits is None or bool(traits.keeps_failures_of)),

@@ -45,6 +45,7 @@ STEP_TIMEOUT_S: Final = 30.0
 PAUSE_S: Final = 0.05
 """Lets a queue that drops messages all the time collect some for one step."""
 RETRY_DELAY_S: Final = 1.0
+REMEMBERED_TRASHES_MAX: Final = 1_000
 
 
 async def empty_trashes(context: JobContext) -> None:
@@ -98,6 +99,7 @@ class _Step:
             if len(self._calls) >= STEP_CALLS or self._call_bytes >= STEP_BYTES:
                 break
             self._read_some()
+        self._note_calls()
         if trash.live_count and not self._sequences:
             return 0
         # A leader may apply a removal that is then lost with it.
@@ -110,6 +112,15 @@ class _Step:
         command = commands.EmptyTrash(trash.uid, commands.to_bounds(to_ranges(self._sequences)))
         await _wait_for(partial(self._log.submit, command.encode()))
         return len(self._sequences)
+
+    def _note_calls(self) -> None:
+        """Let look-ups ignore the trash of a queue that keeps dropping ordinary messages."""
+        harmless = self._context.trashes_without_calls
+        harmless.discard(self._trash.uid)
+        if not self._calls and len(self._sequences) < STEP_MESSAGES:
+            if len(harmless) >= REMEMBERED_TRASHES_MAX:
+                harmless.clear()
+            harmless.add(self._trash.uid)
 
     @property
     def _is_current(self) -> bool:

@@ -49,15 +49,15 @@ async def end_calls(context: JobContext, vhost: str, dropped: Sequence[DroppedCa
     Raises:
         OperationError: some work may be left, so try again.
     """
-    failures = [one.call for one in dropped if one.is_discarded_failure]
-    await _delete_records(context, vhost, failures)
+    failures = [one for one in dropped if one.is_discarded_failure]
+    await _delete_records(context, vhost, [one.call for one in failures])
     stored = await _read_open(context, vhost, [one.call for one in dropped])
     ended = [
         one
         for one in dropped
         if one.call.id in stored and (one.is_pending or stored[one.call.id] is not None)
     ]
-    await _delete_queues(context, vhost, ended)
+    await _delete_queues(context, vhost, [*ended, *failures])
     successors = {call.id: call for one in ended for call in one.successors.calls}
     for calls in batched(successors.values(), STEP_CALLS, strict=False):
         await _store_revoked(context, vhost, calls, await _read_open(context, vhost, calls))
@@ -97,7 +97,8 @@ async def _delete_queues(context: JobContext, vhost: str, ended: Sequence[Droppe
     queues: dict[int, Queue] = {}
     for one in ended:
         key = model.queue(vhost, str(one.call.headers.get(KEY_HEADER, "")))
-        if key and key.name.startswith(names.KEY_QUEUE_PREFIX) and is_held_by(key, one.call.id):
+        is_key = key is not None and key.name.startswith(names.KEY_QUEUE_PREFIX)
+        if key and is_key and not one.is_discarded_failure and is_held_by(key, one.call.id):
             queues[key.uid] = key
         for group_id in one.successors.chords:
             for suffix in ("", names.CHORD_BODY_SUFFIX):

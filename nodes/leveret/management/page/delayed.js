@@ -128,9 +128,6 @@ function CancelMessage({ message }) {
   const { queue } = message;
   const due = formatDateTime(message.due_at_ms);
   const text = withNames`The message for ${queue}, due ${due}, will be deleted permanently.`;
-  const effectOnCall = message.may_revoke
-    ? " This revokes the call."
-    : " The call will keep its state, because you may not revoke calls.";
   const run = async () => {
     const apiPath = `/queues${encodePath(message.vhost, queue)}/delayed/${message.sequence}`;
     await request("DELETE", `${apiPath}?queue_id=${message.queue_id}`);
@@ -139,7 +136,7 @@ function CancelMessage({ message }) {
   return html`<${DialogButton} label="Cancel"
     ariaLabel=${`Cancel message ${message.sequence} of ${message.queue}`}
     title="Cancel this message?" submitLabel="Delete the message" isDangerous action=${run}
-    text=${text.concat(message.headers.task ? effectOnCall : "")} />`;
+    text=${text.concat(message.headers.task ? " This revokes the call." : "")} />`;
 }
 
 export function Delayed({ query: { vhost = "", page = 1 } }) {

@@ -1,7 +1,6 @@
 // Counts what a purge or a deletion would remove, and later removes no more than that.
 
 import { get, request } from "./api.js";
-import { pluralize } from "./format.js";
 import { announceChange } from "./messages.js";
 
 const UNAVAILABLE = 503;
@@ -18,23 +17,13 @@ export const scopeText = ({ is_complete: isComplete }) =>
     ? " Messages that arrive from now on stay."
     : " These are only the first messages. Repeat this for the others.";
 
-/** Repeat a request until it is done, and return the number of deleted messages. */
-async function removeInSteps(path, body) {
-  let total = 0;
+/** Return the number of deleted messages. */
+async function requestRemoval(path, body) {
   try {
-    for (let hasMore = true; hasMore;) {
-      const step = await request("POST", path, body);
-      total += step.messages;
-      hasMore = step.has_more;
-    }
-  } catch (error) {
-    if (!total) throw error;
-    const done = `${pluralize(total, "message was", "messages were")} deleted.`;
-    throw new Error(`${done} ${error.message}`, { cause: error });
+    return (await request("POST", path, body)).messages;
   } finally {
     announceChange();
   }
-  return total;
 }
 
 /**
@@ -45,7 +34,7 @@ export async function preparePurge(apiPath, group) {
   const selection = await get(`${apiPath}/selection${query}`);
   const { bounds, queue_id } = selection;
   const body = { bounds, queue_id, group: group ?? null };
-  return { ...selection, purge: () => removeInSteps(`${apiPath}/purge`, body) };
+  return { ...selection, purge: () => requestRemoval(`${apiPath}/purge`, body) };
 }
 
 /** Count a queue's messages. `remove` takes the values of the form, and deletes the queue. */
@@ -55,7 +44,7 @@ export async function prepareDeletion(apiPath, queue) {
     // Don't cancel consumers if the dialog has said that there are none.
     const body = { queue_id, "if-unused": queue.consumers === 0 && !queue.system };
     const remove = ({ newer }) =>
-      removeInSteps(`${apiPath}/deletion`, { ...body, until: newer ? null : until });
+      requestRemoval(`${apiPath}/deletion`, { ...body, until: newer ? null : until });
     return { messages: queue.type === "stream" ? queue.messages : messages, remove };
   } catch (error) {
     if (error.status !== UNAVAILABLE) throw error;

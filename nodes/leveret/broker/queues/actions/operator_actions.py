@@ -22,7 +22,7 @@ from .action import LeaderAction, NotLeader
 from .peek import next_delayed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from leveret.broker.queues.leader.base import Leader
     from leveret.broker.queues.leader.queue_leader import QueueLeader
@@ -68,16 +68,10 @@ class SetPaused(LeaderAction[bool]):
 class CancelDelayed(LeaderAction[int]):
     """Removes delayed messages before they are due. The reply is the number removed."""
 
-    def __init__(self, sequence: int | None, *, among: Collection[int] | None = None) -> None:
-        """Cancel the message `sequence`.
-
-        If it is None, cancel the messages that are due soonest, or only those `among` them.
-        """
+    def __init__(self, sequence: int | None) -> None:
+        """Cancel the message `sequence`, or with None those that are due soonest."""
         super().__init__()
         self._sequence = sequence
-        self._among = among
-        self.chosen: Sequence[int] = ()
-        """The removed messages, once the action has succeeded."""
 
     def execute(self, leader: QueueLeader) -> None:
         """Reply when the log has applied the removal, or fail with `LeaderBusy`."""
@@ -88,15 +82,12 @@ class CancelDelayed(LeaderAction[int]):
             return
         if self._sequence is None:
             chosen = next_delayed(leader, CANCEL_MESSAGES_MAX)
-            if self._among is not None:
-                chosen = [sequence for sequence in chosen if sequence in self._among]
         else:
             is_overdue = self._sequence in leader.dead_letterer.overdue
             chosen = [self._sequence] if is_overdue or messages.is_delayed(self._sequence) else []
         if not chosen:
             self.reply(0)
             return
-        self.chosen = chosen
         _remove_messages(leader, chosen, self)
 
 
@@ -107,12 +98,10 @@ class DiscardMessages(LeaderAction[int]):
         super().__init__()
         self._reason = reason
         self._sequences = sequences
-        self.chosen: Sequence[int] = ()
-        """The removed messages, once the action has succeeded."""
 
     def execute(self, leader: QueueLeader) -> None:
         """Reply when the log has applied the removal, or fail with `LeaderBusy`."""
-        self.chosen = chosen = select_ready_or_delayed(leader, self._sequences)
+        chosen = select_ready_or_delayed(leader, self._sequences)
         if chosen:
             _remove_messages(leader, chosen, self, self._reason)
         else:

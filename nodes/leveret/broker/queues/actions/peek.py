@@ -216,19 +216,6 @@ def next_delayed(leader: QueueLeader, count: int) -> list[int]:
     return overdue + leader.messages.timers.next_delayed(count - len(overdue))
 
 
-class ListDelayed(LeaderAction[list[int]]):
-    """Returns the numbers of the first `count` delayed messages."""
-
-    def __init__(self, count: int) -> None:
-        super().__init__()
-        self._count = count
-
-    def execute(self, leader: QueueLeader) -> None:
-        """Reply at once."""
-        leader.scan_new_messages()
-        self.reply(next_delayed(leader, self._count))
-
-
 class CountDelayed(LeaderAction[tuple[int, list[int]]]):
     """Returns the number of delayed messages, and when the first `count` are due."""
 

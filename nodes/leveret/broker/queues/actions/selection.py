@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from leveret.broker.queues.replicated.state import Location, QueueState
 
 SCAN_MESSAGES_MAX: Final = 2_000
-LIST_BYTES_MAX: Final = 4 << 20
-"""The maximum size of the messages that one step lists, because its caller reads them all."""
 
 
 class SequenceSet:
@@ -44,10 +42,9 @@ class SequenceSet:
 
 
 class Scope(NamedTuple):
-    """Which kinds of waiting messages an action removes. By default, those that a purge does."""
+    """The messages that a purge removes, from the whole queue or from one group."""
 
     group: bytes | None = None
-    includes_delayed: bool = False
 
     def is_in_group(self, leader: QueueLeader, sequence: int) -> bool:
         """Return whether a message is in the group, or there is no such condition."""
@@ -66,7 +63,7 @@ class Scope(NamedTuple):
         if self.group is not None and messages.groups is not None:
             return bool(messages.groups.select_purged([sequence]))
         if messages.is_delayed(sequence):
-            return self.includes_delayed or sequence in messages.waiting_retries.sizes
+            return sequence in messages.waiting_retries.sizes
         return messages.is_ready(sequence)
 
 
@@ -174,59 +171,6 @@ class PurgeSelected(LeaderAction[int]):
         reply = leader.purge_kept(self.reply, select=select)
         for part in parts:
             leader.settler.purge(leader.incremental_work, on_purged, part, select)
-        leader.schedule_flush()
-
-
-class ListSelected(LeaderAction[tuple[list[int], int | None]]):
-    """Returns the next selected messages in scope, and the `after` of the next step, if any."""
-
-    def __init__(self, selected: SequenceSet, scope: Scope, after: int) -> None:
-        super().__init__()
-        self._selected = selected
-        self._scope = scope
-        self._after = after
-
-    def execute(self, leader: QueueLeader) -> None:
-        """Reply after one step."""
-        leader.scan_new_messages()
-        if leader.messages.is_catching_up:
-            leader.defer_while_busy(lambda: self.run(leader))
-            return
-        listed: list[int] = []
-        size = 0
-        live = self._selected.live_after(leader.state, self._after)
-        for count, (sequence, location) in enumerate(live, 1):
-            if self._scope.includes(leader, sequence):
-                listed.append(sequence)
-                size += location.size
-            if count >= SCAN_MESSAGES_MAX or size >= LIST_BYTES_MAX:
-                self.reply((listed, sequence))
-                return
-        self.reply((listed, None))
-
-
-class PurgeListed(LeaderAction[int]):
-    """Purges those of the given messages that are still in scope. The reply is their number."""
-
-    def __init__(self, sequences: list[int], scope: Scope) -> None:
-        super().__init__()
-        self._sequences = sequences
-        self._scope = scope
-        self.chosen: set[int] = set()
-        """The removed messages, once the action has succeeded."""
-
-    def execute(self, leader: QueueLeader) -> None:
-        """Reply when the log has applied the removal."""
-        listed = set(self._sequences)
-
-        def select(sequences: Iterable[int]) -> list[int]:
-            live = filter(leader.state.is_live, listed.intersection(sequences))
-            chosen = sorted(one for one in live if self._scope.includes(leader, one))
-            self.chosen.update(chosen)
-            return chosen
-
-        reply = leader.purge_kept(self.reply, select=select)
-        leader.settler.purge(leader.incremental_work, reply, self._sequences, select)
         leader.schedule_flush()
 
 

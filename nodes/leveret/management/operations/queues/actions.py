@@ -20,18 +20,15 @@ from leveret.broker.queues.actions.operator_actions import (
     CancelDelayed,
     SetPaused,
 )
-from leveret.broker.queues.actions.peek import ListDelayed
 from leveret.catalog.model import Queue
-from leveret.jobs.calls.discarded_records import delete_records
 from leveret.jobs.calls.removal import (
     Deletion,
     MoveResult,
     delete_chosen,
     discard_local_messages,
     move_local_messages,
+    refuse_until_upgraded,
 )
-from leveret.jobs.index.call_index import DeletedCall
-from leveret.jobs.revocations.deleted_calls import end_calls
 from leveret.management.operations.access_rules import QueueAccess, check_tag
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall, bad_request
@@ -156,11 +153,10 @@ async def cancel_delayed(
       leveret ctl cancel_delayed -p shop reminders --all
     """
     found = await find_queue(context, vhost, queue, queue_id)
+    await refuse_until_upgraded(context, found)
     total = 0
     while True:
         done = await call_queue_leader(context, found, cancel_local_delayed, sequence=sequence)
-        await end_calls(context, found, done.calls)
-        await delete_records(context, found, done.calls)
         total += done.messages
         if done.messages < CANCEL_MESSAGES_MAX:
             break
@@ -211,19 +207,7 @@ def _cancel_delayed_command(
 @operation(name="node cancel_delayed")
 async def cancel_local_delayed(context: NodeContext, uid: int, sequence: int | None) -> Deletion:
     """Delete delayed messages of a queue that this node leads."""
-    if sequence is not None:
-        return await delete_chosen(context, uid, [sequence], CancelDelayed(sequence))
-    count = 0
-    calls: list[DeletedCall] = []
-    # Some messages may fall due while their headers are read. Others then take their places.
-    while wanted := CANCEL_MESSAGES_MAX - count:
-        listed = await run_as_leader(context, uid, ListDelayed(wanted))
-        done = await delete_chosen(context, uid, listed, CancelDelayed(None, among=set(listed)))
-        count += done.messages
-        calls += done.calls
-        if len(listed) < wanted:
-            break
-    return Deletion(count, calls)
+    return await delete_chosen(context, uid, CancelDelayed(sequence))
 
 
 @operation(access=QueueAccess(queue="read"), http="POST /api/queues/{vhost}/{queue}/discard")
@@ -233,9 +217,8 @@ async def discard_messages(
     """Delete messages by their sequence numbers. To find these numbers, use `peek`."""
     _check_selection_size(sequences)
     found = await find_queue(context, vhost, queue, queue_id)
+    await refuse_until_upgraded(context, found)
     done = await call_queue_leader(context, found, discard_local_messages, sequences=sequences)
-    await end_calls(context, found, done.calls)
-    await delete_records(context, found, done.calls)
     return DeletedCount(messages=done.messages)
 
 

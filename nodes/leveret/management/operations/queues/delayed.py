@@ -108,7 +108,6 @@ async def show_delayed(call: ApiCall, vhost: str | None = None, page: int = 1) -
                 "vhost": row.vhost,
                 "queue": row.queue,
                 "may_deliver": rights["write"],
-                "may_revoke": rights["revoke"],
             }
             for message in await _read_messages(call, row, positions[0], len(positions)):
                 items[at, message.position] = about | msgspec.to_builtins(message)

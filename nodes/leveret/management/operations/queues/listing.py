@@ -24,6 +24,7 @@ from leveret.broker.queues.messages import GetCounts, Purge
 from leveret.broker.queues.replicated.balance import Balance
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Exchange, Policy, Queue
+from leveret.jobs.calls.removal import refuse_until_upgraded
 from leveret.management.operations.access_rules import (
     VHOST_CONTENTS_ACCESS,
     VHOST_OVERVIEW_ACCESS,
@@ -517,6 +518,7 @@ async def purge_queue(context: NodeContext, vhost: VhostArgument, queue: str) ->
       leveret ctl purge_queue -p shop orders
     """
     found = await find_queue(context, vhost, queue)
+    await refuse_until_upgraded(context, found)
     return PurgeResult(messages=await ask_queue_actor(context, found, Purge()))
 
 
@@ -589,6 +591,7 @@ async def check_conditions(
 
 async def delete_found_queue(context: NodeContext, found: Queue) -> ChangeOutcome:
     """Delete a queue, but not a newer one of its name."""
+    await refuse_until_upgraded(context, found)
     done = await change_catalog(context, DeleteQueue(found.vhost, found.name, found.uid))
     if done.outcome == "absent":
         raise queue_not_found(found.vhost, found.name)

@@ -19,6 +19,7 @@ from leveret.broker.queues.actions.message_groups import (
 )
 from leveret.broker.queues.actions.selection import SequenceSet
 from leveret.broker.queues.group_headers import encode_group_name
+from leveret.jobs.calls.removal import refuse_until_upgraded
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
@@ -26,7 +27,6 @@ from leveret.management.operations.task_limits import format_limit, reached_limi
 from leveret.node.operations.errors import OperationError
 from leveret.node.operations.leaders import (
     LEADER_TIMEOUT_S,
-    LeaderTooOld,
     call_queue_leader,
     find_queue,
     run_as_leader,
@@ -36,7 +36,6 @@ from leveret.node.plurals import Count, were
 from leveret.task_protocol.work_reports import AT_MOST, WorkReport
 
 from .actions import DeletedCount, PauseResult
-from .call_purge import find_end_of_calls, purge_calls
 
 SUBJECT: Final = "Messages"
 GROUPS_IN_METRICS_MAX: Final = 10
@@ -182,18 +181,8 @@ async def purge_message_group(
       leveret ctl purge_message_group -p shop exports acme
     """
     found = await find_queue(context, vhost, queue)
-    end = None
-    with suppress(LeaderTooOld):  # which can only purge
-        end = await find_end_of_calls(context, found)
-    if end is None:
-        return await call_queue_leader(context, found, purge_local_group, group=group)
-    await call_queue_leader(context, found, check_local_group, group=group)
-    total = 0
-    while True:
-        progress = await purge_calls(context, found, [1, end], group=group)
-        total += progress.messages
-        if not progress.has_more:
-            return DeletedCount(messages=total)
+    await refuse_until_upgraded(context, found)
+    return await call_queue_leader(context, found, purge_local_group, group=group)
 
 
 @operation(name="node purge_message_group")
@@ -219,7 +208,6 @@ async def purge_group(
     )
 
 
-@operation(name="node check_message_group")
 async def check_local_group(context: NodeContext, uid: int, group: str) -> bool:
     """Return whether a group is in use. Refuse a name that lacks its prefix, such as `fair:`."""
     name = encode_group_name(group)

@@ -9,17 +9,27 @@ import trio
 
 from leveret.broker.queues.actions.selection import FindWaiting, PurgeSelected, SequenceSet
 from leveret.broker.queues.group_headers import encode_group_name
+from leveret.jobs.calls.removal import refuse_until_upgraded
 from leveret.management.operations.access_rules import AmqpQueueAccess, QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.number_validation import check_bounds
 from leveret.management.operations.operation import operation
 from leveret.node.operations.leaders import call_queue_leader, find_queue, run_as_leader
 
-from .call_purge import PurgeProgress, find_end_of_calls, purge_calls
 from .message_groups import purge_group
 
 BOUNDS_MAX: Final = 20_000
 SELECT_TIME_LIMIT_S: Final = 3.0
+
+
+class PurgeProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of deleted messages.
+
+    has_more: always false, because one request removes all.
+    """
+
+    messages: int
+    has_more: bool = False
 
 
 class MessageSelection(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,8 +91,7 @@ async def purge_selection(
     """Purge only the messages of a selection, and revoke their calls."""
     check_bounds(bounds)
     found = await find_queue(context, vhost, queue, queue_id)
-    if await find_end_of_calls(context, found) is not None:
-        return await purge_calls(context, found, bounds, group=group)
+    await refuse_until_upgraded(context, found)
     return await call_queue_leader(
         context, found, purge_local_selection, bounds=bounds, group=group
     )

@@ -12,9 +12,7 @@ import trio
 from leveret.broker.queues.actions.criteria import CriteriaMatcher, SearchCriteria
 from leveret.broker.queues.actions.peek import PEEK_BYTES_MAX, PEEK_MESSAGES_MAX, PeekedMessage
 from leveret.broker.queues.actions.search import SearchStep
-from leveret.jobs.calls.discarded_records import delete_records
 from leveret.jobs.calls.removal import discard_local_messages, move_local_messages
-from leveret.jobs.revocations.deleted_calls import end_calls
 from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.number_validation import parse_quantity
@@ -29,7 +27,6 @@ from leveret.management.operations.queues.messages import (
 from leveret.node.configuration.units import SECONDS, SIZE
 from leveret.node.operations.errors import OperationError
 from leveret.node.operations.leaders import call_queue_leader, find_queue, run_as_leader
-from leveret.node.operations.permissions import may_revoke
 from leveret.node.plurals import Count, agree, were
 
 SUBJECT: Final = "Messages"
@@ -135,8 +132,6 @@ async def search_messages(
     target = None if destination is None else await find_queue(context, vhost, destination)
     if target is not None:
         check_may_move(source, target)
-    # The leader doesn't know the user. Until it is upgraded, it refuses this argument.
-    restriction = {"revokes": False} if delete and not await may_revoke(context, vhost) else {}
     found = await call_queue_leader(
         context,
         source,
@@ -147,7 +142,6 @@ async def search_messages(
         count=count,
         after=after,
         until=until,
-        **restriction,
     )
     return msgspec.structs.replace(found, now_ms=now_ms, queue_id=source.uid)
 
@@ -236,7 +230,6 @@ async def search_local_queue(
     until: int | None,
     *,
     delete: bool,
-    revokes: bool = True,
 ) -> SearchResult:
     """Search a queue that this node leads, in short steps so that it keeps serving clients."""
     queue = context.catalog.model.queue_by_uid(uid)
@@ -265,9 +258,6 @@ async def search_local_queue(
         if sequences and delete:
             deletion = await discard_local_messages(context, uid, sequences)
             changed += deletion.messages
-            if queue is not None and revokes:
-                await end_calls(context, queue, deletion.calls)
-                await delete_records(context, queue, deletion.calls)
         elif sequences and destination is not None:
             moved = await move_local_messages(
                 context, uid, destination, len(sequences), sequences=sequences
