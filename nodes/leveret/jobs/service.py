@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from leveret.extensions.revocations import Revoke
+
 from .calls.abandoned_chords import ChordCleaner
 from .limits.requests import serve_task_limits
 from .periodic_tasks import serve_periodic_tasks
@@ -14,6 +16,7 @@ from .unique_keys.requests import ClusterKeyInspector
 from .workflows.admission import RunAdmission
 from .workflows.cleaner import RunCleaner
 from .workflows.expiry import is_replaceable_run
+from .workflows.revoked_runs import cancel_revoked_runs
 from .workflows.revoked_steps import serve_revoked_steps
 from .workflows.run_states import RunStateReader
 from .workflows.watchdog import RunWatchdog
@@ -60,7 +63,10 @@ class JobService:
     async def serve_revocations(
         self, vhost: str, request: revocations.Request
     ) -> revocations.Reply:
-        return await serve_revocations(self._context, vhost, request)
+        reply = await serve_revocations(self._context, vhost, request)
+        if isinstance(request, Revoke) and not request.is_relayed:
+            await cancel_revoked_runs(self._context, vhost, request)
+        return reply
 
     async def serve_task_limits(
         self, session: Session, request: task_limits.Request, long_poll: trio.CancelScope

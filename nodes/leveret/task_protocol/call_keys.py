@@ -15,7 +15,7 @@ import msgspec
 from .calls import Call
 from .histories.names import is_history_queue
 from .names import BODY_REFERENCE_OPTION
-from .revocations import STAMPS_HEADER, stamp_keys
+from .revocations import STAMPS_HEADER, job_ids, stamp_keys
 
 ANY_CALL: Final = "call:"
 """Every call has this key."""
@@ -26,6 +26,7 @@ DECOMPRESSED_BYTES_MAX: Final = 4 << 20
 
 _FOLLOWER_PREFIX: Final = "follower:"
 _RUN_PREFIX: Final = "run:"
+JOB_PREFIX: Final = "job:"
 _NO_FOLLOWERS: Final = dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))
 _PLAIN_TAILS: Final = (
     msgspec.json.encode(_NO_FOLLOWERS) + b"]",
@@ -56,6 +57,11 @@ def group_key(group_id: str) -> str:
     return f"group:{group_id}"
 
 
+def job_key(id_: str) -> str:
+    """Return the key of the other tasks of the canvas whose result has this ID."""
+    return JOB_PREFIX + id_
+
+
 def root_key(root_id: str) -> str:
     """Return the key of the calls that descend from a call."""
     return f"root:{root_id}"
@@ -76,6 +82,7 @@ def header_keys(call: Call) -> set[str]:
     keys = {ANY_CALL, call.id}
     if isinstance(stamps := call.headers.get(STAMPS_HEADER), dict):
         keys.update(stamp_keys(stamps))
+    keys.update(job_key(id_) for id_ in job_ids(call.headers) if id_ != call.id)
     if (root_id := call.headers.get("root_id")) and root_id != call.id:
         keys.add(root_key(str(root_id)))
     if group_id := call.group:

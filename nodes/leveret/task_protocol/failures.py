@@ -11,6 +11,8 @@ from typing import Final
 
 from leveret.amqp.system_queues import system_mark
 
+CHORDS_HEADER: Final = "x-chords"
+"""In a failed call, the group IDs of the chords that wait for it."""
 FAILED_QUEUE_PREFIX: Final = "celery.failed-calls."
 FAILED_KEEP_MS: Final = 30 * 86_400_000
 """How long failed calls and failed runs are kept."""

@@ -29,6 +29,9 @@ REUSE_AFTER_S: Final = 86_400
 """A call that has only a rough time counts as later than a cancel once this much lies between."""
 CALLED_AT_HEADER: Final = "x-called-at"
 """The time of a call with a stamp, or whose ID may be sent again. See `applies`."""
+JOBS_HEADER: Final = "x-jobs"
+"""In a task of a canvas, the IDs that revoke it along with the rest: that of the canvas's result,
+and those of the calls that it replaces. As an option, it reaches all tasks."""
 REVOKED_AT: Final = "revoked_at"
 """A revocation's time: as a header of its announcement, or as a command's argument."""
 REVOCATION_ID_HEADER: Final = "revocation-id"
@@ -38,6 +41,17 @@ REVOCATION_ID_HEADER: Final = "revocation-id"
 def revocation_id(task_id: str, headers: Mapping[str, object]) -> str:
     """Return the ID whose revocation keeps a call from starting."""
     return str(headers.get(REVOCATION_ID_HEADER, task_id))
+
+
+def job_ids(headers: Mapping[str, object]) -> list[str]:
+    """Return the IDs of the jobs that a call is a part of."""
+    ids = headers.get(JOBS_HEADER)
+    return [id_ for id_ in ids if isinstance(id_, str)] if isinstance(ids, list) else []
+
+
+def revoking_ids(task_id: str, headers: Mapping[str, object]) -> list[str]:
+    """Return all IDs whose revocation keeps a call from starting."""
+    return [revocation_id(task_id, headers), *job_ids(headers)]
 
 
 def revocation_time(fields: Mapping[str, object]) -> float | None:

@@ -27,6 +27,7 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.task_protocol.revocations import REVOKED_AT, STORED
 from leveret.tasks import states
+from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError, TaskRevokedError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.deadlines import BrokerTimeout, Deadline
@@ -322,6 +323,17 @@ class Control:
         )
         self._release(revocation.unreleased, deadline)
         return replies
+
+    def _revoke_group(self, id_: str, *, terminate: bool, **options: Any) -> None:
+        """Revoke the job that has a group as its result. That ID is left without a state."""
+        if not dialects.current.revokes_only_last_task:
+            require_own_broker(self.app, options)
+            arguments = {"terminate": terminate, "signal": options.get("signal")}
+            signal = _signal_to_store(arguments, options.get("destination"), options)
+            timeout = options.get("timeout")
+            deadline = self.app._transports.start_deadline(timeout, min_s=REQUEST_MIN_S)
+            stored = self._store(deadline, ids=[id_], signal=signal)
+            self._release(stored.unreleased, deadline)
 
     def _store(self, deadline: Deadline, **request: Any) -> revocations.Revocation:
         """Store a revocation, after this app's earlier calls and before its later ones."""

@@ -20,7 +20,7 @@ from typing import Final
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from leveret.client import ClientError
+from leveret.client import ClientError, broker_clock
 from leveret.task_protocol import clock
 from leveret.tasks import App, signals
 from leveret.tasks.app import base
@@ -97,12 +97,12 @@ def worker(
 class WorkerFactory:
     """The fixture `leveret_worker`. After the test, `close` returns the apps to their own brokers.
 
-    broker_clock: the clock of a broker that runs in a thread.
+    node_clock: the clock of a broker that runs in a thread.
     """
 
-    def __init__(self, url: str, broker_clock: SkippingClock | None = None) -> None:
+    def __init__(self, url: str, node_clock: SkippingClock | None = None) -> None:
         self._url = url
-        self._clock = broker_clock
+        self._clock = node_clock
         self._apps: list[App] = []
         self._cleanup = ExitStack()
 
@@ -258,6 +258,8 @@ async def _run_worker(
         started_at = datetime.now(UTC) + timedelta(seconds=loop_clock.skipped_s)
     epoch = started_at - timedelta(seconds=loop_clock.current_time())
 
+    steady_lag_s = datetime.now(UTC).timestamp() - broker_clock.steady_time()
+
     def now() -> datetime:
         return epoch + timedelta(seconds=loop_clock.current_time())
 
@@ -267,6 +269,7 @@ async def _run_worker(
         app.conf.broker_write_url = url
     with (
         replaced(clock, "now", now),
+        replaced(broker_clock, "steady_time", lambda: now().timestamp() - steady_lag_s),
         replaced(thread_pool, "run_sync_in_thread", _run_in_thread_holding_clock),
         replaced(shared_loop, "wait_for_job", _wait_holding_clock),
         # Make idle threads exit at once, because the virtual clock wouldn't wait for their timeout.

@@ -204,8 +204,6 @@ class Job:
         if self.is_kept != (end == FAILURE and not self.is_step):
             self.problems.add("the list of failed calls disagrees")
         ends = {end, FAILURE} if self.is_rerun else {end}
-        if shape == "chord" and self.is_rerun:  # A chord that has failed stays failed.
-            ends = {FAILURE}
         expected = {
             "next": SUCCESS in ends and shape != "alone",
             "errback": FAILURE in ends and shape == "link",
@@ -213,7 +211,7 @@ class Job:
         next_end = FAILURE if self.is_rerun and end != SUCCESS else end
         if shape in {"chord", "run"}:
             expected["errback"] = bool(ends & {FAILURE, REVOKED})
-            next_end = FAILURE if expected["errback"] else end
+            next_end = FAILURE if end in {FAILURE, REVOKED} else end
         found = {name: name in self.follow_ups for name in expected}
         next_ends = set(self.next_ends.values())
         # Only a worker ends a chain or a chord, so it needs the call's message.

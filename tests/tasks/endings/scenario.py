@@ -27,6 +27,7 @@ from leveret.task_protocol import ids
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import STATE_HEADER, WORKER_HEADER
+from leveret.task_protocol.revocations import CALLED_AT_HEADER
 from leveret.tasks import App, chord
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.workflows.errors import RunEnded
@@ -40,7 +41,7 @@ from .blocking import LoopLink, run_in_real_time
 from .jobs import FAILURE, REVOKED, SUCCESS, Job
 
 EPOCH = datetime.fromtimestamp(1_800_000_000, UTC)
-"""The time of the nodes in memory. A chosen ID is free for a call made a day after its cancel."""
+"""The time of the nodes in memory."""
 JOB_COUNT = 40
 SENDING_S = 20
 QUIET_S = 16
@@ -189,6 +190,8 @@ class Scenario:
         follow_up = partial(self.app.tasks["follow_up"].si, job.number)
         call = self.app.tasks[task_name(job)].si(job.number)
         call.set(task_id=job.id, countdown=plan.countdown_s or None, expires=plan.expires_s)
+        if not ids.is_own_id(job.id):  # It counts as made when it got its ID, before any cancel.
+            call.set(**{CALLED_AT_HEADER: EPOCH.timestamp()})
         errback = follow_up("errback").set(ignore_result=True)
         if plan.shape == "link":
             return call.set(link=follow_up("next").set(ignore_result=True), link_error=errback)
@@ -514,6 +517,7 @@ def play(seed, plans=None):
     with (
         patch.multiple(logging.getLogger("leveret"), handlers=[scenario.bugs], propagate=False),
         patch("leveret.task_protocol.clock.now", now),
+        patch("leveret.client.broker_clock.steady_time", clock.current_time),
         patch("leveret.task_protocol.ids._counter", count()),
         patch("leveret.task_protocol.ids._unpredictable_bytes", counted_bytes),
     ):

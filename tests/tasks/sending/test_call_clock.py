@@ -171,3 +171,14 @@ def test_celery_mode_discards_a_later_call(app, leveret_worker, remind, other, m
 
         with pytest.raises(TaskRevokedError):
             marked(remind, mark, "later").delay().get(10)
+
+
+def test_the_result_of_a_group_revokes_the_chain_before_it(app, leveret_worker, remind, ran):
+    result = (remind.si("a") | group(remind.si("b"), remind.si("c"))).delay()
+    result.save()
+    result.revoke()
+    with leveret_worker(app):
+        remind.delay("last").get(10)
+
+    assert ["last"] == ran
+    assert result == app.GroupResult.restore(result.id, app=app)

@@ -533,7 +533,7 @@ def test_each_option_of_the_table_has_a_probe():
         *("add_to_parent", "chain", "chord", "exchange_type", "group_id", "group_index"),
         *("parent_id", "parent_priority", "replaced_task_nesting", "reply_to", "root_id"),
         *("route_name", "stamped_headers", "task_type"),
-        *("x-body-of", "x-call-number", "x-called-at", "x-several"),
+        *("x-body-of", "x-call-number", "x-called-at", "x-jobs", "x-several"),
     }
 
     assert plumbing == call_options.PLUMBING_OPTIONS

@@ -188,7 +188,9 @@ def ignore_a_cancel_after_the_start(monkeypatch):
 
 def only_broadcast_a_terminate(monkeypatch):
     announce = RevocationStore.announce
-    monkeypatch.setattr(RevocationStore, "announce", lambda *args: announce(*args[:-1], ""))
+    monkeypatch.setattr(
+        RevocationStore, "announce", lambda *args: announce(*args[:3], "", *args[4:])
+    )
     return Plan("alone", [Action("started", "short cut", "page", terminate=True)])
 
 

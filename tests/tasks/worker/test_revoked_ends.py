@@ -325,6 +325,7 @@ def test_a_group_revokes_its_members_before_it_looks_for_their_descendants(app, 
     monkeypatch.setattr(app._results, "look_up", look_up)
     monkeypatch.setattr(app._results, "joint_poll", lambda _: nullcontext())
     monkeypatch.setattr(app.control, "revoke", lambda ids, **_: requests.append(ids))
+    monkeypatch.setattr(app.control, "_revoke_group", lambda *_, **__: None)
     app.GroupResult("group", [app.AsyncResult("first"), app.AsyncResult("second")]).revoke()
 
     assert (["first", "second"], ["child"]) == (requests[0], requests[-1])

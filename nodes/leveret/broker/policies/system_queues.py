@@ -106,6 +106,8 @@ class SystemQueues:
         """The kind of each system queue, by uid."""
         self.without_histories: dict[int, Queue] = {}
         """All queues but the histories of runs, by uid."""
+        self.wakeups: dict[int, Queue] = {}
+        """The wake-up queue of each workflow, by uid."""
         self.version = 0
         """Grows with each rebuild, and whenever a queue ceases to be a system queue."""
         rebuild = run_at_once(self.prepare_rebuild(model))
@@ -122,7 +124,10 @@ class SystemQueues:
                     without_histories[queue.uid] = queue
                 yield
 
+        wakeups = {uid: one for uid, one in without_histories.items() if kinds.get(uid) == "timers"}
+
         def rebuild() -> None:
+            self.wakeups = wakeups
             self.version += 1
             self.kinds.clear()
             self.kinds.update(kinds)
@@ -134,6 +139,7 @@ class SystemQueues:
     def on_created(self, entity: object) -> list[Queue]:
         """Examine a new object. Return the queues that became or ceased to be system queues."""
         changed = self._examine_created(entity)
+        self.wakeups |= {one.uid: one for one in changed if self.kinds.get(one.uid) == "timers"}
         if any(queue.uid not in self.kinds for queue in changed):
             self.version += 1
         return changed
@@ -155,6 +161,7 @@ class SystemQueues:
 
     def on_deleted(self, queue: Queue) -> SystemKind | None:
         """Forget a queue, and return its kind."""
+        self.wakeups.pop(queue.uid, None)
         self.without_histories.pop(queue.uid, None)
         return self.kinds.pop(queue.uid, None)
 

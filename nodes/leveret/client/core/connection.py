@@ -27,7 +27,7 @@ from leveret.amqp.events import (
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.frames import FRAME_OVERHEAD, HEARTBEAT
 from leveret.amqp.states import ConnectionState
-from leveret.client.broker_clock import BrokerClock, steady_time
+from leveret.client import broker_clock
 from leveret.client.capabilities import read_capabilities
 from leveret.client.errors import (
     AuthenticationRefused,
@@ -95,7 +95,7 @@ class ConnectionCore:
         self.logged_in: Future[None] = Future()
         """A future that succeeds when the current socket's handshake is complete."""
         self.server_properties: dict[str, Value] = {}
-        self.broker_clock: BrokerClock | None = None
+        self.cluster_clock: broker_clock.BrokerClock | None = None
         self._handshake_start_s = 0.0
         self.blocked: str | None = None
         """The reason why the broker is blocking publishers, or None."""
@@ -179,7 +179,7 @@ class ConnectionCore:
         """Start the AMQP handshake on a newly connected socket."""
         assert self.state is State.DOWN
         self._login = login
-        self._handshake_start_s = steady_time()
+        self._handshake_start_s = broker_clock.steady_time()
         self._has_several_addresses = has_several_addresses
         self.logged_in = Future()
         self._awaits_first_byte = True
@@ -547,7 +547,9 @@ class ConnectionCore:
         self.server_properties = dict(start.server_properties)
         if isinstance(told_ms := start.server_properties.get("cluster_time_ms"), int):
             asked_s = self._handshake_start_s
-            self.broker_clock = BrokerClock(told_ms / 1000, asked_s, steady_time())
+            self.cluster_clock = broker_clock.BrokerClock(
+                told_ms / 1000, asked_s, broker_clock.steady_time()
+            )
         try:
             self.wire.capabilities = known = read_capabilities(start.server_properties)
         except ConnectionLost as error:

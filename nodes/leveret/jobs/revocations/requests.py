@@ -17,11 +17,12 @@ from leveret.jobs.context import JobContext
 from leveret.node.operations.errors import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.ids import is_generated_id
+from leveret.task_protocol.results import SAVED
 from leveret.task_protocol.revocations import stamp_keys
 
 from .confirmation import confirm_later, find_unconfirmed, read_states
 from .store import RevocationStore
-from .waiting_calls import FoundCalls, find_calls
+from .waiting_calls import FoundCalls, find_calls, release_calls
 
 RELEASE_WAITS_S: Final = (0, 0.02, 0.08, 0.2, 0.7)
 """The delays between polls of a unique key that a worker holds. A running call keeps its key."""
@@ -92,12 +93,12 @@ async def _revoke(
     start = await store.end_of_announcements() if ids and not request.is_relayed else 0
     has_stamp_keys = len(keys) > len(set(ids))
     await store.announce(ids, stamps if has_stamp_keys else {}, request.signal, revoked_s)
-    found = await find_calls(context, vhost, keys, "release")
+    found = await release_calls(context, vhost, keys)
     # A call that is in a queue came before this revocation, whatever its caller's clock has said.
     if ahead := {id_: time_s for id_, time_s in found.times.items() if time_s > revoked_s}:
         await store.add(ahead, request.signal, max(ahead.values()))
         await store.announce(ahead, {}, request.signal, max(ahead.values()))
-        found = await find_calls(context, vhost, keys, "release")
+        found = await release_calls(context, vhost, keys)
     # Revoke the matching calls by ID, too, because not every call says when it was made.
     await store.add(sorted(found.names.keys() - keys - ahead.keys()), request.signal, revoked_s)
     if found.revocation_ids:
@@ -135,6 +136,7 @@ async def _end_calls(
     with suppress(OperationError), trio.move_on_after(STATES_TIMEOUT_S):
         stored = await read_states(context, vhost, ids)
         ended = {id_ for id_ in stored if stored[id_].state in states.READY_STATES}
+        ended |= {id_ for id_ in stored if stored[id_].state == SAVED}  # a group's list of members
         known = {id_: stored[id_].name for id_ in stored} | found.names
         unreported = {id_: known.get(id_, "") for id_ in sorted(confirmed - ended)}
         names = {id_: known[id_] for id_ in ended if stored[id_].state == states.REVOKED}
@@ -156,7 +158,7 @@ async def _release(context: JobContext, vhost: str, keys: Collection[str]) -> No
     with trio.move_on_after(RELEASE_TIMEOUT_S):
         for wait_s in RELEASE_WAITS_S:
             await trio.sleep(wait_s)
-            if (await find_calls(context, vhost, keys, "release")).is_released:
+            if (await release_calls(context, vhost, keys)).is_released:
                 return
 
 

@@ -32,6 +32,7 @@ from leveret.node.operations.cluster_wide import call_all_nodes
 from leveret.node.operations.errors import OperationError
 from leveret.node.operations.leaders import catch_up, run_as_leader
 from leveret.node.operations.operation import node_operation
+from leveret.task_protocol.call_keys import JOB_PREFIX, job_key
 from leveret.task_protocol.calls import Call
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
@@ -108,6 +109,11 @@ async def find_calls(
     return found
 
 
+async def release_calls(context: JobContext, vhost: str, keys: Collection[str]) -> FoundCalls:
+    """Free what the calls hold that these revoked keys reach, also as parts of a job."""
+    return await find_calls(context, vhost, [*keys, *map(job_key, keys)], "release")
+
+
 @node_operation("node find_calls")
 async def find_local_calls(
     context: JobContext, vhost: str, keys: list[str], mode: Mode
@@ -177,7 +183,7 @@ class _QueueSearch:
     async def _without_later(self, matches: list[Match]) -> list[Match]:
         """Leave out the calls that were made after their revocations."""
         timed = {
-            index: CallMarks(sorted(keys), called_s)
+            index: CallMarks([key.removeprefix(JOB_PREFIX) for key in keys], called_s)
             for index, (_, call, keys) in enumerate(matches)
             if isinstance(called_s := call.headers.get(CALLED_AT_HEADER), float)
         }

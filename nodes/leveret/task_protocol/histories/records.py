@@ -96,6 +96,8 @@ class Start(Record):
     """The stored limits of the runs that wait for this one."""
     labels: str = ""
     """The run's labels, in their stored form."""
+    revocable_by: str = ""
+    """As JSON, the headers by which a revocation reaches the signature that has started the run."""
     has_begun: bool = False
     """In a wake-up, whether the run has begun, so that the wake-up only holds its key."""
 

@@ -252,7 +252,7 @@ CALL_OPTIONS: Final[Mapping[str, CallOption]] = {
     "parent_id": _plumbing(_check_id, Trait.ID | Trait.REQUEST),
     "root_id": _plumbing(_check_id, Trait.ID | Trait.REQUEST, Reach.EVERY),
     "replaced_task_nesting": _plumbing(None, Trait.REQUEST, Reach.EVERY),
-    "reply_to": _plumbing(reach=Reach.EVERY),
+    **dict.fromkeys(("reply_to", "x-jobs"), _plumbing(reach=Reach.EVERY)),
     "stamped_headers": _plumbing(None, Trait.REQUEST),
     **dict.fromkeys(("exchange_type", "parent_priority", "route_name", "task_type"), _plumbing()),
     **dict.fromkeys(("x-body-of", "x-call-number", "x-called-at", "x-several"), _plumbing()),

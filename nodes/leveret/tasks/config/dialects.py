@@ -43,6 +43,7 @@ class Dialect:
     ignores_expires_by_name: bool
     reuses_generated_ids: bool
     discards_calls_after_cancel: bool
+    revokes_only_last_task: bool
     backs_off_whole_seconds: bool
     countdown_overrides_eta: bool
     retry_limit_stops_autoretry: bool

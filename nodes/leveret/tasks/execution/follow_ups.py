@@ -28,6 +28,7 @@ from leveret.tasks.results.join_guard import within_task
 from leveret.tasks.sending.canvas import chain, chord, first_result_tuples, group, leaf_tasks
 from leveret.tasks.sending.chord_queue import CompleteHeader, Part
 from leveret.tasks.sending.destinations import Capture
+from leveret.tasks.sending.jobs import follower_options, replacement_options
 from leveret.tasks.sending.labels import LABELS_OPTION
 from leveret.tasks.sending.message_builder import after_publish_notifier, apply_before_publish
 from leveret.tasks.sending.message_groups import keep_order, retry_headers
@@ -93,8 +94,8 @@ def _new_batch() -> Iterator[OutgoingBatch]:
     after_publish_notifier(batch)()
 
 
-def _lineage(request: Request) -> dict[str, Any]:
-    return {"root_id": request.root_id, "parent_id": request.id}
+def _lineage(app: App, request: Request) -> dict[str, Any]:
+    return {"root_id": request.root_id, "parent_id": request.id, **follower_options(app, request)}
 
 
 def _inherited_labels(request: Request) -> dict[str, Any]:
@@ -133,7 +134,10 @@ def build_chord_body(
     values = header.values(lambda part: decode_part(app, part))
     with _new_batch() as batch:
         # The body has its chord's labels. Those of the task that ends last would be a chance pick.
-        inherited = {**_lineage(request), **_inherited_priority(app, request, "parent_priority")}
+        inherited = {
+            **_lineage(app, request),
+            **_inherited_priority(app, request, "parent_priority"),
+        }
         plan_messages(batch, signature(body, app=app), app, (values,), {}, inherited)
     return batch
 
@@ -148,7 +152,7 @@ def decode_part(app: App, part: Part) -> Any:
 def _add_successors(app: App, batch: OutgoingBatch, request: Request, value: object) -> None:
     """Add the callbacks, and the next task of the chain."""
     callback_results: list[Any] = []
-    inherited = {**_lineage(request), **_inherited_priority(app, request, "priority")}
+    inherited = {**_lineage(app, request), **_inherited_priority(app, request, "priority")}
     inherited |= _inherited_labels(request)
     callbacks = request.callbacks or ()
     group_id = new_id()
@@ -180,7 +184,7 @@ def _add_chord_parts(app: App, batch: OutgoingBatch, request: Request, value: ob
         "group_id": request.group,
         "group_index": request.group_index,
     }
-    inherited = _lineage(request) | _inherited_labels(request)
+    inherited = _lineage(app, request) | _inherited_labels(request)
     plan_messages(batch, parts, app, (), {}, inherited | position)
 
 
@@ -356,7 +360,8 @@ def _set_last_id(sig: Signature, id_: str) -> None:
 def _add_replacement(app: App, batch: OutgoingBatch, request: Request, sig: Any) -> None:
     """Add the signature that replaces the task. It inherits the callbacks, chain and chord."""
     options = {
-        **_lineage(request),
+        **_lineage(app, request),
+        **(replacement_options(app, request) if sig.subtask_type else {}),
         **_inherited_labels(request),
         **_inherited_priority(app, request, "parent_priority"),
         "link": request.callbacks,

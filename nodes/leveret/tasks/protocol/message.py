@@ -280,7 +280,9 @@ class Request:
     @property
     def _called_s(self) -> float | None:
         """When the call was made, if its message says so."""
-        called_s = (self.properties.get("application_headers") or {}).get(CALLED_AT_HEADER)
+        called_s = (self.properties.get("application_headers") or self.headers).get(
+            CALLED_AT_HEADER
+        )
         return called_s if isinstance(called_s, int | float) else None
 
     @property

@@ -43,6 +43,11 @@ class ResultBase:
         """The app's result store. Airflow assigns to this attribute."""
         return cast("Any", self.app).backend
 
+    @property
+    def _group_id(self) -> str | None:
+        """The ID of a group, which may stand for further tasks than its members."""
+        return None
+
     def _ids_to_revoke(self) -> Iterator[str | list[str]]:
         """Yield the IDs for each request. The next ones are looked up after it."""
         raise NotImplementedError
@@ -87,6 +92,8 @@ class ResultBase:
         With `wait`, the call waits for the workers' replies.
         """
         control = control_options(connection, signal, timeout, wait=wait)
+        if self._group_id is not None:
+            self.app.control._revoke_group(self._group_id, terminate=terminate, **control | options)
         for ids in self._ids_to_revoke():
             self.app.control.revoke(ids, terminate=terminate, **{**control, **options})
 

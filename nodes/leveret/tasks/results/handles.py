@@ -747,6 +747,10 @@ class GroupResult(ResultSet[T]):
         self.id = id_text(id)
         self.parent = parent
 
+    @property
+    def _group_id(self) -> str:
+        return self.id
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__}: {self.id} [{', '.join(str(one) for one in self.results)}]>"
 

@@ -21,6 +21,7 @@ from leveret.tasks.transport.given_connections import (
 
 from .canvas import add_options, chunks
 from .checks import check_call
+from .jobs import new_job_options
 from .labels import inherit_labels
 from .own_ids import note_call_time, number_calls
 from .plan import Plan
@@ -89,17 +90,18 @@ def plan_call(
         check_call(app, call)
         if may_reuse_id:
             batch.own_ids = number_calls(app, call)
-        if has_callbacks or call.subtask_type is not None:
-            note_call_time(app, call)
+        called_s = note_call_time(app, call) if has_callbacks or call.subtask_type else None
         inherited = {} if parent is None else inherited_options(app, parent)
         if parent is not None:
             record_child(result, own_options)
-        yield from plan_messages_incrementally(batch, call, app, args, kwargs, inherited)
         if isinstance(result, GroupResult) and len(result) == 1:
             # If a group's only member ends in a group, return that inner group's result.
             only_member = result[0]
             if isinstance(only_member, GroupResult):
                 result = only_member
+        if call.subtask_type:
+            inherited |= new_job_options(app, result.id, called_s)
+        yield from plan_messages_incrementally(batch, call, app, args, kwargs, inherited)
     return Plan(call, result, batch, may_have_own_id)
 
 

@@ -10,6 +10,9 @@ How a worker learns that its part is the last depends on the library that starte
   the broker refuses is the last.
 - Celery knows the size only when it sends the last task, and tasks may add parts later. So the
   size is stored in `CHORD_STREAM`, and each worker compares it with the queue's length.
+
+If a part fails that an operator can run again, the queue stays, and collects the other parts. A
+note in `CHORD_STREAM` says that the failure has been passed on.
 """
 
 from __future__ import annotations
@@ -33,9 +36,12 @@ from leveret.client import (
 from leveret.client.any_client import completed
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, CHORD_STREAM
 from leveret.tasks.protocol.operations import AnyDeliveries, AnyMessage, Operation, OperationChannel
+from leveret.tasks.results.queue import stream_queue
 from leveret.tasks.results.store import delete_keys, read_stored
+from leveret.tasks.transport.publish_planner import declare_stream
 
 from .planner import MULTI_PART_HEADER
+from .shared_body import body_queue_name
 
 if TYPE_CHECKING:
     from leveret.tasks.transport.async_transport import AsyncTransport
@@ -172,7 +178,7 @@ class ChordQueue:
             try:
                 await self._publish(channel, own)
             except Unroutable:
-                return  # the body was sent, or a part has failed
+                return  # the body was sent, or the chord was aborted
             except PublishRefused:
                 if size is not None and await self._on_new_channel(
                     lambda new: self._complete_with(new, own, size, on_complete)
@@ -196,23 +202,61 @@ class ChordQueue:
             )
             await self._on_new_channel(lambda new: self.fail(new, partial(on_lost, reason)))
 
-    async def fail(self, channel: OperationChannel, on_first_failure: Callable[[], object]) -> None:
+    async def fail(
+        self,
+        channel: OperationChannel,
+        on_first_failure: Callable[[], object],
+        round_: int | None = None,
+    ) -> None:
         """Abort the chord after a part has failed, by deleting its queue.
 
         on_first_failure: called only by the first part that fails.
+        round_: as in `suspend`, if another part may have called that.
         """
-        while True:
-            try:
-                deliveries = await self._lock(channel, prefetch=1)
-            except NotFound:
-                return  # another part has ended it
-            except AccessRefused:
-                await channel.sleep(RETRY_DELAY_S)
-            else:
-                break
-        await completed(on_first_failure())
+        if (deliveries := await self._await_lock(channel)) is None:
+            return
+        if round_ is not None and await self._is_suspended(round_):
+            await channel.delete_queue(body_queue_name(self.group_id))
+        else:
+            await completed(on_first_failure())
         await channel.delete_queue(self.name)  # while we still consume it exclusively
         await channel.cancel(deliveries)
+
+    async def suspend(self, round_: int, on_first_failure: Callable[[], object]) -> None:
+        """Like `fail`, but keep the parts, so that the chord completes if the failed one succeeds.
+
+        round_: tells apart the chords that one frozen signature has started.
+
+        Raises:
+            AccessRefused: the user may not use `CHORD_STREAM`.
+        """
+
+        async def suspend(channel: OperationChannel) -> None:
+            await declare_stream(channel, stream_queue(CHORD_STREAM, CHORD_STREAM_RETENTION_S))
+            if (deliveries := await self._await_lock(channel)) is None:
+                return
+            if not await self._is_suspended(round_):
+                await completed(on_first_failure())
+                await self.store_layout(channel, failed_round=round_)
+            await channel.cancel(deliveries)
+
+        if not await self._is_suspended(round_):  # Many parts may fail, and needn't take turns.
+            await self._on_new_channel(suspend)
+
+    async def _is_suspended(self, round_: int) -> bool:
+        with suppress(AccessRefused):
+            return (await self._on_new_channel(self._read_layout)).get("failed_round") == round_
+        return False
+
+    async def _await_lock(self, channel: OperationChannel) -> AnyDeliveries | None:
+        """Lock the queue, or return None if the chord has ended."""
+        while True:
+            try:
+                return await self._lock(channel, prefetch=1)
+            except NotFound:
+                return None
+            except AccessRefused:
+                await channel.sleep(RETRY_DELAY_S)
 
     async def _on_new_channel[T](self, operation: Operation[T]) -> T:
         """Run an operation on its own channel, whose closing returns the parts that were read."""

@@ -27,6 +27,7 @@ from .canvas import (
 )
 from .checks import check_call
 from .destinations import destination_for
+from .jobs import new_job_options
 from .labels import LABELS_OPTION, own_labels
 from .option_checks import check_options
 from .own_ids import note_call_time, number_calls
@@ -86,6 +87,7 @@ def send_lazy_chord(
     header: GroupResult[Any] = GroupResult(id_, app=app)
     root_result(result).parent = header
     called_s = app._sender.clock.call_time()  # a cancel may come while the header is generated
+    job = new_job_options(app, result.id, called_s)
     for chunk, has_more in timed_chunks(tasks):
         given = chord(chunk, body, app=app, **others)
         check_options(app, given)
@@ -97,7 +99,7 @@ def send_lazy_chord(
         if reply_to and destination.starts_calls:
             batch.own_ids = number_calls(app, part)
         body = run_to_end(
-            plan_chord(batch, part, app, args, kwargs, others, (), extra_parts=int(has_more))
+            plan_chord(batch, part, app, args, kwargs, others | job, (), extra_parts=int(has_more))
         )
         destination.submit(app, batch, result)
         chord_options = {

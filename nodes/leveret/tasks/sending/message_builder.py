@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Any, Final
 from leveret.client import Properties
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
+from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.ids import timestamp_of
 from leveret.task_protocol.labels import with_labels
 from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
-from leveret.task_protocol.revocations import CALLED_AT_HEADER
+from leveret.task_protocol.revocations import CALLED_AT_HEADER, JOBS_HEADER
 from leveret.tasks.config.call_options import (
     CALL_OPTIONS,
     PROPERTY_OPTIONS,
@@ -185,11 +186,14 @@ def _apply_uncommon_options(
     request.headers = with_labels(options.get("headers") or {}, own_labels(options))
     if CALL_NUMBER_HEADER in options:  # Inside `headers`, it would displace those of a route.
         request.headers[CALL_NUMBER_HEADER] = options[CALL_NUMBER_HEADER]
+    if options.get(JOBS_HEADER):
+        request.headers[JOBS_HEADER] = options[JOBS_HEADER]
     request.stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
     if called_s := options.get(CALLED_AT_HEADER):
         request.headers[CALLED_AT_HEADER] = called_s
     elif request.stamps:
-        root_s = timestamp_of(str(request.root_id))  # a stored chain has no other time
+        # A stored chain has no other time than its root's. A workflow's step is a new call.
+        root_s = not is_history_queue(request.reply_to or "") and timestamp_of(str(request.root_id))
         request.headers[CALLED_AT_HEADER] = int(root_s) if root_s else app._sender.clock.call_time()
     for name in UNSUPPORTED_OPTIONS.intersection(options):  # in Celery mode, or in a stored call
         if not CALL_OPTIONS[name].is_idle(options[name]):

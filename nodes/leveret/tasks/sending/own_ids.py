@@ -79,15 +79,18 @@ def _may_have_ended(app: App, id_: str) -> bool:
     return app._results.cache.has_final_state(id_) or not is_known
 
 
-def note_call_time(app: App, call: Signature, called_s: float | None = None) -> None:
+def note_call_time(app: App, call: Signature, called_s: float | None = None) -> float | None:
     """Tell the tasks of a frozen signature when it was made, if a revocation depends on that.
 
     A worker builds the messages of later steps, perhaps days after a stamp or an ID was revoked.
+    Return the earliest of their times, if they have any.
     """
+    times = []
     for task in tasks_with_callbacks(app, call):
         if task.options.get("stamped_headers") or (task.id and not is_generated_id(str(task.id))):
             called_s = called_s or app._sender.clock.call_time()
-            task.options.setdefault(CALLED_AT_HEADER, called_s)
+            times.append(task.options.setdefault(CALLED_AT_HEADER, called_s))
+    return min(times, default=None)
 
 
 def _next_number() -> int:

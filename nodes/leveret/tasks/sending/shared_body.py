@@ -128,10 +128,13 @@ async def consume_body(
     carried: Mapping[str, Any],
     decode: Callable[[AnyMessage], Any],
     use: Callable[[Mapping[str, Any]], object],
+    *,
+    keeps_body: bool = False,
 ) -> None:
     """Call `use`, which may be async, with the body of a chord that is ending.
 
     carried: the body or the reference that a task of the header carries.
+    keeps_body: the chord has failed, but may yet complete.
     """
     if (group_id := referenced_group(carried)) is None:
         await completed(use(carried))
@@ -155,6 +158,7 @@ async def consume_body(
         else:
             await completed(use(decode(message)))
         await channel.cancel(deliveries)
-        await channel.delete_queue(queue)
+        if not keeps_body:
+            await channel.delete_queue(queue)
 
     await completed(transport.run_operation(consume))

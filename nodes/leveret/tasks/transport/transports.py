@@ -123,7 +123,7 @@ class Transports:
         """The cluster's time, if a transport has logged in to a node that tells it."""
         transport = self.opened or self._blocking
         connection = transport._connection if transport else None
-        return connection._core.broker_clock if connection else None
+        return connection._core.cluster_clock if connection else None
 
     def alarm_note(self) -> str:
         """Return the sentence to add to a timeout's error during an alarm, if there is one."""

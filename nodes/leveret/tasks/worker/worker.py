@@ -478,6 +478,7 @@ class Worker(WorkerState):
                 watch_steps=long_work.sources.append,
                 stop=self._stop_requested,
                 slot_count=self.concurrency,
+                is_revoked=self.is_start_revoked,
             )
             threads.close()
 

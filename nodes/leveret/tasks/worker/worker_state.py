@@ -29,7 +29,7 @@ from .attempts.unsent_bytes import UnsentBytes
 from .conditions.limit_view import LimitView
 from .intake.held_messages import HeldMessages
 from .intake.prefetch import AdaptivePrefetch
-from .intake.revocations import StoredRevocations
+from .intake.revocations import RETRY_DELAY_S, StoredRevocations
 from .intake.stalls import LoopProbe
 from .ownership.announcements import Announcer
 from .pools import ExecutionPools
@@ -136,6 +136,13 @@ class WorkerState:
         return self.registry.is_revoked(request) or (
             stored.can_match and stored.may_include(request) and await stored.includes(request)
         )
+
+    async def is_start_revoked(self, start: Request) -> bool:
+        """Like `is_revoked`, for the start of a run, which can wait for the broker's answer."""
+        while True:
+            with suppress(RequeueMessage):
+                return await self.is_revoked(start)
+            await trio.sleep(RETRY_DELAY_S)
 
     async def look_for_cancel(self, attempt: Attempt) -> None:
         """Ask the broker for a cancel that this worker may not have read since its reconnect."""

@@ -9,6 +9,7 @@ broker gives this wake-up to another worker.
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import zlib
@@ -135,6 +136,7 @@ class WorkflowWorkerContext:
     postpone_wakeups: Callable[[list[DeliveredRecord]], Awaitable[None]]
     """A function that empties a list of wake-ups, and lets any worker get them a little later."""
     large_runs: LargeRuns
+    is_revoked: Callable[[Request], Awaitable[bool]]
 
 
 class WorkflowActivation:
@@ -334,7 +336,9 @@ class WorkflowActivation:
         if history.awaits_turn and self._is_woken_early():
             return list(self._wakeups)  # the start's own wake-up follows, and finds their records
         if self._may_expire and messages.now_ms() >= history.start.expires_ms:
-            return await self._finish_run(Error(Cancelled(EXPIRED_MESSAGE)), has_expired=True)
+            return await self._finish_run(Error(Cancelled(EXPIRED_MESSAGE)), was_withdrawn=True)
+        if await self._is_revoked_before_begin():
+            return await self._finish_run(Error(Cancelled(CANCELLED_MESSAGE)), was_withdrawn=True)
         if await self._time_out_if_due():
             return []  # the next activation reads the record
         if history.start.deadline_ms and self._has_first_wakeup():
@@ -426,12 +430,25 @@ class WorkflowActivation:
 
     @property
     def _may_expire(self) -> bool:
-        """Whether the run has `expires`, and hasn't begun. An operator's retry lifts that."""
+        """Whether the run has `expires`, and hasn't begun."""
+        assert self._history.start is not None
+        return bool(self._history.start.expires_ms) and self._is_before_begin
+
+    @property
+    def _is_before_begin(self) -> bool:
+        """Whether the run hasn't begun, and no operator has told it to."""
         history = self._history
-        assert history.start is not None
-        if not history.start.expires_ms or not history.has_timeout:
+        has_begun = history.admitted_ms or history.steps or history.restart_count
+        return history.has_timeout and not has_begun
+
+    async def _is_revoked_before_begin(self) -> bool:
+        """A node cancels a revoked run, but this one may still have been on its way then."""
+        start = self._history.start
+        assert start is not None
+        if self._history.cancels or not self._is_before_begin:
             return False
-        return not (history.admitted_ms or history.steps or history.restart_count)
+        marks = json.loads(start.revocable_by or "{}")
+        return await self._worker.is_revoked(Request(self._workflow.name, start.id, headers=marks))
 
     @property
     def _ends_without_place(self) -> bool:
@@ -1022,7 +1039,7 @@ class WorkflowActivation:
         return handled_wakeups
 
     async def _finish_run(
-        self, result: Outcome[Any], *, has_expired: bool = False
+        self, result: Outcome[Any], *, was_withdrawn: bool = False
     ) -> list[DeliveredRecord]:
         """Write the run's result to the history, and send it to the waiting callers."""
         handled_wakeups = list(self._wakeups)
@@ -1051,7 +1068,7 @@ class WorkflowActivation:
             meta = to_task_meta(result.error)
         else:
             meta = TaskMeta("", states.SUCCESS, result.unwrap())
-        is_cancelled = is_cancelled and (has_expired or bool(history.cancels))
+        is_cancelled = is_cancelled and (was_withdrawn or bool(history.cancels))
         try:
             await self._write_end(meta, is_cancelled=is_cancelled)
         except UNSTORABLE_ERRORS as error:

@@ -24,6 +24,7 @@ from leveret.task_protocol.histories.records import (
 )
 from leveret.task_protocol.work_reports import RunningWork
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.transport.async_transport import AsyncTransport, is_closed
 
@@ -83,6 +84,7 @@ async def serve_workflows(
     watch_steps: Callable[[Callable[[], Iterable[RunningWork]]], None],
     stop: trio.Event,
     slot_count: int,
+    is_revoked: Callable[[Request], Awaitable[bool]],
 ) -> None:
     """Continue runs until `stop` is set, and return when their last steps have ended.
 
@@ -110,7 +112,14 @@ async def serve_workflows(
         async with trio.open_nursery() as nursery:
             for workflow in workflow_list:
                 consumer = WakeupConsumer(
-                    workflow, transport, threads.run, report_failure, stop, large_runs, slot_count
+                    workflow,
+                    transport,
+                    threads.run,
+                    report_failure,
+                    stop,
+                    large_runs,
+                    slot_count,
+                    is_revoked,
                 )
                 watch_steps(consumer.running_work)
                 nursery.start_soon(
@@ -152,6 +161,7 @@ class WakeupConsumer:
         stop: trio.Event,
         large_runs: LargeRuns,
         slot_count: int,
+        is_revoked: Callable[[Request], Awaitable[bool]],
     ) -> None:
         self.queue = messages.wakeup_queue(workflow.name)
         self._workflow = workflow
@@ -171,6 +181,7 @@ class WakeupConsumer:
             self._has_lone_run,
             self._postpone_wakeups,
             large_runs,
+            is_revoked,
         )
         self._activations: dict[str, WorkflowActivation] = {}
         self._next_batch: list[str] = []

@@ -6,6 +6,7 @@ result.
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Collection, Coroutine, Generator, Mapping
 from contextlib import suppress
@@ -44,6 +45,7 @@ from leveret.task_protocol.ids import id_text, is_generated_id, new_id, new_unta
 from leveret.task_protocol.keys import run_id_text
 from leveret.task_protocol.labels import GivenLabels, Labels, check_labels, encode_labels
 from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.revocations import CALLED_AT_HEADER, JOBS_HEADER
 from leveret.tasks.config.call_options import Way, refuse_options
 from leveret.tasks.config.limits import Limit, limits_of
 from leveret.tasks.exceptions import (
@@ -394,6 +396,7 @@ class Workflow[**P, T](WorkflowDefinition):
         inherited_labels: Labels | None = None,
         record_format: int | None = None,
         parent: Start | None = None,
+        revocable_by: Mapping[str, object] | None = None,
     ) -> OutgoingMessage:
         """Return the message that starts a run. Its result goes to `reply_to`, as `start_id`.
 
@@ -409,6 +412,7 @@ class Workflow[**P, T](WorkflowDefinition):
         start = Start(start_id, reply_to=reply_to, traceparent=traceparent())
         start.format = record_format or records.RECORD_FORMAT
         start.tenant = tenant
+        start.revocable_by = json.dumps(revocable_by) if revocable_by else ""
         start.labels = encode_labels((inherited_labels or {}) | self._labels)
         if (expires := self._call_options.get("expires")) is not None:
             start.expires_ms = _expiry_ms(expires)
@@ -468,12 +472,18 @@ class Workflow[**P, T](WorkflowDefinition):
             start_id if is_generated_id(str(start_id)) else tenants.scoped_id(tenant, start_id)
         )
         run_id = str(headers.get(RUN_ID_HEADER, default_id))
+        marks = {
+            name: options[name] for name in (JOBS_HEADER, CALLED_AT_HEADER) if options.get(name)
+        }
+        if not is_generated_id(str(start_id)):
+            marks.setdefault(CALLED_AT_HEADER, self.app._sender.clock.call_time())
         outgoing = self._with_options(options).start_message(
             start_id,
             run_id,
             (call.args, call.kwargs),
             None if options.get("ignore_result") else options.get("reply_to"),
             tenant=tenant,
+            revocable_by=marks,
         )
         if_exists: IfExists | None = "replace" if headers.get(REPLACES_HEADER) else None
         return ChosenStart(self, outgoing, if_exists).message

@@ -17,6 +17,7 @@ from leveret.jobs.calls.failed_calls import (
     remove_local_failures,
     select_local_failures,
 )
+from leveret.jobs.calls.failed_chords import abort_chords, describe_aborted, find_chords
 from leveret.jobs.calls.failure_records import (
     FailedCall,
     FailureFilter,
@@ -157,6 +158,11 @@ async def failed_calls(
     )
     (batch, sequences), _ = await repeat_through_failover(select)
     if sequences:
+        chords, _ = await repeat_through_failover(partial(find_chords, context, source, sequences))
+        if destination is None:
+            await abort_chords(context, vhost, chords)
+        else:
+            batch.warning = describe_aborted(context, vhost, chords)
         remove = partial(_remove_failures, context, source, sequences, destination)
         try:
             changed, was_repeated = await repeat_through_failover(remove)

@@ -11,7 +11,13 @@ from typing import Any, Final
 import trio
 
 from leveret.task_protocol import clock
-from leveret.task_protocol.revocations import applies, revocation_id, stamp_keys
+from leveret.task_protocol.revocations import (
+    JOBS_HEADER,
+    applies,
+    job_ids,
+    revoking_ids,
+    stamp_keys,
+)
 from leveret.task_protocol.work_reports import HANGING_TASK, RunningWork, WorkReport
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.sending.signature import as_list
@@ -38,6 +44,9 @@ class RequestTracker:
     def __init__(self) -> None:
         self._attempts: dict[str, dict[Attempt, None]] = {}
         """By task ID, oldest first. Retries, and calls with a chosen ID, can share an ID."""
+        self._parts: dict[Attempt, list[str]] = {}
+        """The IDs of the jobs that an attempt is a part of, if there are any."""
+        self._by_job: dict[str, dict[Attempt, None]] = {}
         self._added: trio.Event | None = None
         self.revoked: OrderedDict[str, float] = OrderedDict()
         self.revoked_stamps: OrderedDict[str, float] = OrderedDict()
@@ -53,6 +62,10 @@ class RequestTracker:
     def add(self, attempt: Attempt) -> None:
         """Record a delivery that the worker has accepted."""
         self._attempts.setdefault(attempt.request.id, {})[attempt] = None
+        if JOBS_HEADER in attempt.request.headers:
+            ids = self._parts[attempt] = job_ids(attempt.request.headers)
+            for id_ in ids:
+                self._by_job.setdefault(id_, {})[attempt] = None
         self.received_counts[attempt.request._shown_name] += 1
         if self._added is not None:
             self._added.set()
@@ -69,6 +82,10 @@ class RequestTracker:
         """Forget an attempt that has ended."""
         same_id = self._attempts[attempt.request.id]
         del same_id[attempt]
+        for id_ in set(self._parts.pop(attempt)) if attempt in self._parts else ():
+            del self._by_job[id_][attempt]
+            if not self._by_job[id_]:
+                del self._by_job[id_]
         attempt.release()
         if not same_id:
             del self._attempts[attempt.request.id]
@@ -121,7 +138,7 @@ class RequestTracker:
         matching: list[Attempt] = []
         for id_ in ids:
             _remember(self.revoked, id_, revoked_s)
-            held = self._attempts.get(id_, ())
+            held = self._attempts.get(id_, {}) | self._by_job.get(id_, {})
             matching += (one for one in held if self._is_reached(one, revoked_s))
         for attempt in matching:
             attempt.revoke(terminate=terminate, signum=signum)
@@ -161,10 +178,10 @@ class RequestTracker:
         return len(known) - len(self._terminated_stamps)
 
     def is_revoked(self, request: Request) -> bool:
-        """Return whether a task is revoked, by its ID or by a stamp."""
-        id_ = revocation_id(request.id, request.headers)
-        if id_ in self.revoked and applies(id_, self.revoked[id_], request._called_s):
-            return True
+        """Return whether a task is revoked, by its ID, its job's ID or a stamp."""
+        for id_ in revoking_ids(request.id, request.headers) if self.revoked else ():
+            if id_ in self.revoked and applies(id_, self.revoked[id_], request._called_s):
+                return True
         return bool(self.revoked_stamps and request.stamps) and any(
             applies(key, self.revoked_stamps.get(key, 0), request._called_s)
             for key in stamp_keys(request.stamps)

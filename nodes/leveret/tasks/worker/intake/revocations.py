@@ -21,7 +21,7 @@ from leveret.client import ClientError
 from leveret.extensions import revocations
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import timestamp_of
-from leveret.task_protocol.revocations import CALLED_AT_HEADER, applies, revocation_id, stamp_keys
+from leveret.task_protocol.revocations import CALLED_AT_HEADER, applies, revoking_ids, stamp_keys
 from leveret.tasks import states
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.operations import OperationChannel
@@ -96,7 +96,7 @@ class StoredRevocations:
         """Return whether the worker must ask `includes` before it starts a call."""
         if not self._is_current:
             return self.is_supported
-        return self._filter.matches(revocation_id(request.id, request.headers)) or (
+        return any(map(self._filter.matches, revoking_ids(request.id, request.headers))) or (
             bool(request.stamps) and any(map(self._filter.matches, stamp_keys(request.stamps)))
         )
 
@@ -106,16 +106,15 @@ class StoredRevocations:
         Raises:
             RequeueMessage: the broker can't say.
         """
-        id_ = revocation_id(request.id, request.headers)
-        times = await self._lookups.get((id_, *stamp_keys(request.stamps)))
+        ids = revoking_ids(request.id, request.headers)
+        times = await self._lookups.get((*ids, *stamp_keys(request.stamps)))
         if times is None:
             raise RequeueMessage
-        id_revoked_s, *stamps_revoked_s = times
         called_s = _call_time(request)
-        if applies(id_, id_revoked_s, called_s):
+        if any(applies(id_, time_s, called_s) for id_, time_s in zip(ids, times, strict=False)):
             return True
         called_s = called_s or int(clock.now().timestamp())
-        return applies("", max(stamps_revoked_s, default=0), called_s)
+        return applies("", max(times[len(ids) :], default=0), called_s)
 
     async def _read_times(self, calls: set[tuple[str, ...]]) -> dict[tuple[str, ...], list[float]]:
         with lookup_channel(self._transport) as opened:

@@ -15,12 +15,14 @@ from leveret.client.fallback import is_dead_lettered
 from leveret.client.outcomes import ack_as_failed, describe_failure, keep_failed
 from leveret.common.backoff import Backoff
 from leveret.task_protocol import clock
-from leveret.task_protocol.failures import FAILURE_HEADER
+from leveret.task_protocol.failures import CHORDS_HEADER, FAILURE_HEADER
 from leveret.task_protocol.outcomes import SNOOZES_HEADER
 from leveret.tasks import states
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol import message
+from leveret.tasks.sending.canvas import chord_memberships
+from leveret.tasks.sending.signature import signature
 from leveret.tasks.worker.ownership.owner import TaskOwnership
 
 if TYPE_CHECKING:
@@ -37,6 +39,7 @@ log = logging.getLogger("leveret.tasks.worker")
 
 NOT_A_TASK: Final = "(not a task)"
 CHANNELS_MAX: Final = 32
+CHORDS_MAX: Final = 32
 RETRY_DELAY_MIN_S: Final = 5.0
 RETRY_DELAY_MAX_S: Final = 300.0
 _OBSOLETE_HEADERS: Final = frozenset(
@@ -215,6 +218,20 @@ def _for_rerun(original: Properties, request: Request) -> Properties:
         # As its own replacement, the call isn't taken for a duplicate of the attempt that failed.
         "replaced_task_nesting": request.replaced_task_nesting + 1,
     }
+    if request.group or request.chain:
+        headers[CHORDS_HEADER] = _waiting_chords(request)
     properties = copy(original)
     properties.headers = headers
     return properties
+
+
+def _waiting_chords(request: Request) -> list[str]:
+    """Return the group IDs of the chords that a call is a part of, also through its chain."""
+    ids = [] if request.chord is None else [str(request.group)]
+    pending = [*(request.chain or ()), *([] if request.chord is None else [request.chord])]
+    with suppress(Exception):  # a malformed signature must not keep the call from being stored
+        while pending and len(ids) < CHORDS_MAX:
+            for body, group_id in chord_memberships(signature(pending.pop())):
+                ids.append(str(group_id))
+                pending.append(body)
+    return list(dict.fromkeys(ids))[:CHORDS_MAX]

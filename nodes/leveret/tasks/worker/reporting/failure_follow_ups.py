@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from leveret.client import AccessRefused
+from leveret.task_protocol.histories.names import is_history_queue
+from leveret.task_protocol.ids import is_generated_id
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
+from leveret.task_protocol.revocations import CALLED_AT_HEADER, JOBS_HEADER
 from leveret.tasks import states
+from leveret.tasks.config import dialects
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import ChordError, WorkerLostError
 from leveret.tasks.execution import follow_ups
 from leveret.tasks.execution.runner import TaskResult, call_async_errback
@@ -31,6 +38,7 @@ from leveret.tasks.sending.canvas import (
 from leveret.tasks.sending.chord_queue import (
     ChordQueue,
 )
+from leveret.tasks.sending.jobs import follower_options
 from leveret.tasks.sending.shared_body import consume_body, decode_body
 from leveret.tasks.sending.signature import Signature, signature
 from leveret.tasks.support import tenants
@@ -53,6 +61,17 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger("leveret.tasks.worker")
+
+
+@dataclass
+class _Spread:
+    """The way of one failure through the tasks and chords that wait for its call.
+
+    may_be_rerun: whether an operator can run the call again, so that its chords may yet complete.
+    """
+
+    may_be_rerun: bool = False
+    called_errbacks: list[Any] = field(default_factory=list)
 
 
 class FailurePropagator:
@@ -88,7 +107,7 @@ class FailurePropagator:
         if result.is_failure:  # as in Celery, not for a revoked task
             await self._call_errbacks(batch, call, request.errbacks or (), result)
         try:
-            await self._fail_successors(batch, call, request, result)
+            await self._fail_successors(batch, call, request, result, self._spread_of(call, result))
         except Exception as error:
             if may_pass(error, result):
                 raise
@@ -96,6 +115,11 @@ class FailurePropagator:
         if batch.messages == own_messages:
             batch.messages.clear()  # there are no follow-ups
         return batch
+
+    def _spread_of(self, call: ReceivedCall, result: TaskResult) -> _Spread:
+        task = self._app.tasks.find(call.request.task)
+        is_kept = result.is_failure and resolve_option(task, "keep_failed", self._app.conf)
+        return _Spread(may_be_rerun=bool(is_kept))
 
     async def send(self, call: ReceivedCall, batch: OutgoingBatch) -> None:
         """Send a failure's follow-ups. One that is unsendable fails itself, not the call."""
@@ -122,20 +146,24 @@ class FailurePropagator:
         failures.messages += state_messages(
             self._app, errback, None, *failure_details(errback, failed), is_explicit=True
         )
-        await self._fail_successors(failures, call, errback, failed)
+        await self._fail_successors(failures, call, errback, failed, _Spread())
         batch.messages += failures.messages
 
     async def _fail_successors(
-        self, batch: OutgoingBatch, call: ReceivedCall, failed: Request, result: TaskResult
+        self,
+        batch: OutgoingBatch,
+        call: ReceivedCall,
+        failed: Request,
+        result: TaskResult,
+        spread: _Spread,
     ) -> None:
         """Fail the rest of the chain and the chord of `failed`, the call or its errback."""
-        called_errbacks: list[Any] = []
         for next_step in reversed(failed.chain or ()):
             await self._fail_skipped_tasks(
-                batch, call, signature(next_step, app=self._app), result, called_errbacks
+                batch, call, signature(next_step, app=self._app), result, spread
             )
         if failed.chord is not None:
-            await self._fail_chord(batch, call, failed.chord, failed.group, result, called_errbacks)
+            await self._fail_chord(batch, call, failed.chord, failed.group, result, spread)
 
     async def _fail_skipped_tasks(
         self,
@@ -143,12 +171,9 @@ class FailurePropagator:
         call: ReceivedCall,
         task: Signature,
         result: TaskResult,
-        called_errbacks: list[Any],
+        spread: _Spread,
     ) -> None:
-        """Report the tasks in `task` as failed, and fail the chords that depend on them.
-
-        called_errbacks: the errbacks that have already been called for this failure.
-        """
+        """Report the tasks in `task` as failed, and fail the chords that depend on them."""
         leaves = list(leaf_tasks(task))
         state_size = 4 * TASK_STATE_SIZE // max(len(leaves), 1)  # each of them stores a copy
         error = with_smaller_state(exception_to_dict(result.value), state_size)
@@ -168,7 +193,7 @@ class FailurePropagator:
                     self._app, dropped, None, result.state, stored, result.traceback
                 )
         for body, group_id in chord_memberships(task):
-            await self._fail_chord(batch, call, body, group_id, result, called_errbacks)
+            await self._fail_chord(batch, call, body, group_id, result, spread)
 
     async def _fail_chord(
         self,
@@ -177,7 +202,7 @@ class FailurePropagator:
         carried: Mapping[str, Any],
         group_id: str | None,
         result: TaskResult,
-        called_errbacks: list[Any],
+        spread: _Spread,
     ) -> None:
         """Fail a chord because a header task failed or won't run."""
 
@@ -188,12 +213,33 @@ class FailurePropagator:
             # original error.
             if not isinstance(reason, ChordError) and not isinstance(task, group):
                 reason = ChordError(f"Dependency {call.request.id} raised {printable(reason)!r}")
-            await self.fail_chord_body(batch, call, task, reason, called_errbacks)
+            await self.fail_chord_body(batch, call, task, reason, spread)
 
         decode = partial(decode_body, self._app)
         report = partial(consume_body, self._transport, carried, decode, fail_body)
         queue = ChordQueue(self._transport, str(group_id))
-        await self._transport.run_operation(lambda channel: queue.fail(channel, report))
+        round_ = self._round_of(carried, str(group_id))
+        if round_ is not None and spread.may_be_rerun:
+            with suppress(AccessRefused):  # without the stream of chords, it can only be aborted
+                await queue.suspend(round_, partial(report, keeps_body=True))
+                return
+        await self._transport.run_operation(lambda channel: queue.fail(channel, report, round_))
+
+    def _round_of(self, carried: Mapping[str, Any], group_id: str) -> int | None:
+        """Return the call number of a chord that may keep its parts after a failure.
+
+        Others could be started again under their ID, and would then find the old parts.
+        """
+        last_tasks = list(leaf_tasks(signature(carried, app=self._app)))[-1:]
+        options = last_tasks[0].options if last_tasks else {}
+        may_keep = (
+            self._transport.connection.capabilities.is_leveret
+            and not dialects.current.reuses_generated_ids
+            and carried.get("chord_size")
+            and is_generated_id(group_id)
+            and not is_history_queue(str(options.get("reply_to")))
+        )
+        return int(options.get(CALL_NUMBER_HEADER, 0)) if may_keep else None
 
     async def fail_chord_body(
         self,
@@ -201,19 +247,30 @@ class FailurePropagator:
         call: ReceivedCall,
         body: Signature,
         reason: BaseException,
-        called_errbacks: list[Any],
+        spread: _Spread | None = None,
     ) -> None:
         """Report a chord's body as failed, and call its errbacks, unless it is revoked.
 
         Each errback is called only once, even if enclosing chords have it too.
         """
         request = call.request
+        spread = spread or _Spread()
+        called_errbacks = spread.called_errbacks
         failed = TaskResult(states.FAILURE, reason)
         # Send the original failure first, because callers of the body look up the cause.
         await self.send(call, batch)
+        marks = follower_options(self._app, request)
+        if marks.get(JOBS_HEADER) and await self._is_revoked_body(
+            message.Request("", "", headers=marks)
+        ):
+            await self._fail_skipped_tasks(batch, call, body, revoked_result("revoked"), spread)
+            await self.send(call, batch)
+            return
         for one in final_tasks(body):
             errbacks = [errback for errback in errbacks_of(one) if errback not in called_errbacks]
             body_request = message.Request(task=one.task, id=one.id or "", root_id=request.root_id)
+            if called_s := one.options.get(CALLED_AT_HEADER):
+                body_request.headers[CALLED_AT_HEADER] = called_s
             if errbacks and await self._is_revoked_body(body_request):
                 body_request.correlation_id = one.id
                 body_request.reply_to = one.options.get("reply_to")
@@ -222,7 +279,7 @@ class FailurePropagator:
                 errbacks = []
             await self._call_errbacks(batch, call, errbacks, failed, body_request)
         called_errbacks.extend(errback for one in final_tasks(body) for errback in errbacks_of(one))
-        await self._fail_skipped_tasks(batch, call, body, failed, called_errbacks)
+        await self._fail_skipped_tasks(batch, call, body, failed, spread)
         await self.send(call, batch)
 
     async def _is_revoked_body(self, body: Request) -> bool:

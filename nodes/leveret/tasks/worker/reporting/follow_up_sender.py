@@ -132,7 +132,7 @@ class FollowUpSender:
         self, call: ReceivedCall, reason: str, body: Mapping[str, Any]
     ) -> None:
         task = signature(body, app=self._app)
-        await self._failures.fail_chord_body(OutgoingBatch(), call, task, ChordError(reason), [])
+        await self._failures.fail_chord_body(OutgoingBatch(), call, task, ChordError(reason))
 
     async def _send_chord_body(
         self,
