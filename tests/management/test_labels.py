@@ -8,9 +8,6 @@ import trio
 from click.testing import CliRunner
 
 from leveret.management.operations.labels import LABEL_OPTION
-from leveret.tasks import FailedCalls
-from leveret.tasks.app import bulk
-from leveret.tasks.exceptions import OperationalError
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.support.management.failed_calls import CALLS, Mailer, change_all
@@ -88,13 +85,6 @@ async def test_a_malformed_filter_changes_nothing(autojump_clock, labels) -> Non
             assert 400 == reply.status
             assert "label" in reply.json["reason"]
         assert 1 == (await here.api.get(CALLS))["matched"]
-
-
-def test_python_refuses_a_node_that_ignores_the_filter(monkeypatch) -> None:
-    reply = {"matched": 5, "start": "0.5.1", "next": None}
-    monkeypatch.setattr(bulk._HttpApi, "send", lambda *_: reply)
-    with pytest.raises(OperationalError, match="can't filter by labels"):
-        FailedCalls("http://node", queue="celery", labels={"document": 42})
 
 
 @pytest.mark.parametrize(

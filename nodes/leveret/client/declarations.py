@@ -46,8 +46,12 @@ class ChannelRequests:
         self._loop.check_thread()
         return self._open_core
 
-    async def _request[M: Method](self, method: Method, reply_type: type[M]) -> M:
-        value = await self._run_call(partial(self._core.call, method, reply_type))
+    async def _request[M: Method](
+        self, method: Method, reply_type: type[M], *, is_repeatable: bool = True
+    ) -> M:
+        value = await self._run_call(
+            partial(self._core.call, method, reply_type, is_repeatable=is_repeatable)
+        )
         assert isinstance(value, reply_type)
         return value
 

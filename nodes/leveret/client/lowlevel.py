@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from leveret.amqp import spec
+from leveret.extensions import operations
 from leveret.extensions.requests import Reply, Request
 from leveret.extensions.resumption import Abandon, Abandoned, DeliveryClaim
 
@@ -138,8 +139,11 @@ def suspend_on_timeout(channel: Channel, on_timeout: Callable[[], object]) -> No
 async def request[R: Reply](
     channel: Channel | blocking.Channel, question: Request, reply_type: type[R]
 ) -> R:
-    """Send a basic.request, and return its reply. It is repeated after a reconnect."""
-    reply = await channel._request(request_method(question), spec.BasicRequestOk)
+    """Send a basic.request, and return its reply. Most are repeated after a reconnect."""
+    # A second reply wouldn't count the changes that the first request has made.
+    is_repeatable = not isinstance(question, operations.Request)
+    method = request_method(question)
+    reply = await channel._request(method, spec.BasicRequestOk, is_repeatable=is_repeatable)
     return read_reply(reply, reply_type)
 
 

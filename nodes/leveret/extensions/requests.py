@@ -12,6 +12,7 @@ import msgspec
 
 from . import (
     key_watches,
+    operations,
     pauses,
     periodic_tasks,
     resumption,
@@ -23,6 +24,7 @@ from . import (
 
 Request = (
     key_watches.Watch
+    | operations.Request
     | pauses.SetPause
     | periodic_tasks.ManagePeriodicTask
     | resumption.Request
@@ -33,6 +35,7 @@ Request = (
 )
 Reply = (
     key_watches.Watching
+    | operations.Invoked
     | pauses.PauseSet
     | periodic_tasks.PeriodicTaskReply
     | resumption.Reply

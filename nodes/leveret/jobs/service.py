@@ -8,7 +8,7 @@ from leveret.extensions.revocations import Revoke
 
 from .calls.abandoned_chords import ChordCleaner
 from .limits.requests import serve_task_limits
-from .periodic_tasks import serve_periodic_tasks
+from .programs import serve_invocation, serve_periodic_tasks
 from .revocations.confirmation import report_when_confirmed
 from .revocations.requests import serve_revocations
 from .trash.emptier import empty_trashes
@@ -22,11 +22,14 @@ from .workflows.run_states import RunStateReader
 from .workflows.watchdog import RunWatchdog
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     import trio
 
     from leveret.broker.clients.session import Session
     from leveret.catalog.model import Queue
     from leveret.extensions import revocations, task_limits
+    from leveret.extensions.operations import Invoke, Invoked
     from leveret.extensions.periodic_tasks import ManagePeriodicTask, PeriodicTaskReply
     from leveret.extensions.run_states import GetRunState, RunState
     from leveret.node.operations.table import OperationTable
@@ -72,6 +75,9 @@ class JobService:
         self, session: Session, request: task_limits.Request, long_poll: trio.CancelScope
     ) -> task_limits.LimitsReply:
         return await serve_task_limits(self._context, self._operations, session, request, long_poll)
+
+    async def invoke(self, session: Session, tags: Collection[str], request: Invoke) -> Invoked:
+        return await serve_invocation(self._operations, session, tags, request)
 
     async def serve_periodic_tasks(
         self, session: Session, request: ManagePeriodicTask

@@ -15,6 +15,7 @@ from leveret.broker.channels.operations import consumers, owners
 from leveret.broker.settings.table import ARGUMENTS as QUEUE_ARGUMENTS
 from leveret.extensions import (
     key_watches,
+    operations,
     pauses,
     periodic_tasks,
     requests,
@@ -234,6 +235,8 @@ _REQUESTS = {
     "check-key": _reads(_request(waiting_calls.CheckKey("celery.unique.x", "call", ""))),
     "take-key": _amqp(_request(_TAKE_KEY)),
     "release-key": _second(_TAKE_KEY, waiting_calls.ReleaseKey(_TAKE_KEY.key, "call")),
+    "invoke": _reads(_request(operations.Invoke("list_failed_queues"))),
+    "read-reply": _reads(_request(operations.ReadReply())),
     "periodic-task": _reads(_request(periodic_tasks.ManagePeriodicTask("show", "x", "x"))),
     "follow-limits": _second(_DECLARE_LIMIT, _DECLARE_LIMIT),
     "change-limit": _second(_DECLARE_LIMIT, task_limits.ChangeLimit("pause", "api", seconds=1)),

@@ -46,6 +46,8 @@ class ChannelState:
         self.vhost = connection.session.vhost
         self.long_poll: trio.CancelScope | None = None
         """Ends the wait of a request for news, so that it holds up no later request or close."""
+        self.unread_reply: memoryview | None = None
+        """The rest of an operation's reply that didn't fit into one frame."""
         self.is_closed = False
         self.pipeline: Pipeline | None = None
         """Stands for the running and the waiting requests, until another one arrives."""

@@ -5,12 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     import trio
 
     from leveret.broker.clients.session import Session
     from leveret.broker.key_records import KeyInspector
     from leveret.catalog.model import Queue
     from leveret.extensions import revocations, task_limits
+    from leveret.extensions.operations import Invoke, Invoked
     from leveret.extensions.periodic_tasks import ManagePeriodicTask, PeriodicTaskReply
     from leveret.extensions.run_states import GetRunState, RunState
 
@@ -40,6 +43,9 @@ class Jobs(Protocol):
         self, session: Session, request: task_limits.Request, long_poll: trio.CancelScope
     ) -> task_limits.LimitsReply:
         """Follow or change limits. Cancelling `long_poll` ends the wait for a change."""
+
+    async def invoke(self, session: Session, tags: Collection[str], request: Invoke) -> Invoked:
+        """Run an operation for a user who has these tags."""
 
     async def serve_periodic_tasks(
         self, session: Session, request: ManagePeriodicTask

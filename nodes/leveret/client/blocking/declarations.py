@@ -81,8 +81,12 @@ class ChannelRequests:
     async def _run_call(self, start_call: Callable[[], MethodCall]) -> object:
         return self._call_blocking(start_call)
 
-    async def _request[M: Method](self, method: Method, reply_type: type[M]) -> M:
-        value = self._call_blocking(partial(self._core.call, method, reply_type))
+    async def _request[M: Method](
+        self, method: Method, reply_type: type[M], *, is_repeatable: bool = True
+    ) -> M:
+        value = self._call_blocking(
+            partial(self._core.call, method, reply_type, is_repeatable=is_repeatable)
+        )
         assert isinstance(value, reply_type)
         return value
 

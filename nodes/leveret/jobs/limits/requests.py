@@ -31,6 +31,7 @@ from leveret.extensions.task_limits import (
     Numbers,
     Request,
 )
+from leveret.jobs.programs import IMPLICIT_TAGS, describe_error
 from leveret.node.operations.catalog_access import change_catalog_batch, read_catalog
 from leveret.node.operations.errors import OperationError
 from leveret.node.operations.table import (
@@ -57,8 +58,6 @@ ROLLBACK_DELAY_MS: Final = 10_000
 """How long new numbers outrank earlier ones in any case. Otherwise, workers that lack their
 bindings would overwrite each other without a break."""
 HISTORY_LENGTH_MAX: Final = 20
-_IMPLICIT_TAGS: Final = frozenset({"management"})
-"""A program's user needs no tag. Only its permissions restrict it."""
 
 
 async def serve_task_limits(
@@ -69,7 +68,7 @@ async def serve_task_limits(
     long_poll: trio.CancelScope,
 ) -> LimitsReply:
     """Serve a request as the session's user. Cancelling `long_poll` ends its wait for changes."""
-    principal = Principal(session.user, _IMPLICIT_TAGS, outside_user=session.outside_user)
+    principal = Principal(session.user, IMPLICIT_TAGS, outside_user=session.outside_user)
     token = current_principal.set(principal)
     try:
         with requests_from(session.origin):
@@ -78,8 +77,7 @@ async def serve_task_limits(
             await _change(context, operations, session.vhost, request)
             return LimitsReply()
     except OperationError as error:
-        text = ". ".join(filter(None, (error.text, error.remedy[:1].upper() + error.remedy[1:])))
-        return LimitsReply(error_kind=error.kind, error=text)
+        return LimitsReply(error_kind=error.kind, error=describe_error(error))
     finally:
         current_principal.reset(token)
 

@@ -1,4 +1,4 @@
-"""Bulk actions on failed calls and on runs of workflows, through a node's HTTP API."""
+"""Bulk actions on failed calls and on runs of workflows."""
 
 from __future__ import annotations
 
@@ -8,32 +8,44 @@ from base64 import b64encode
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from typing import Any, Final
-from urllib.parse import quote, unquote, urlencode, urlsplit
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import SplitResult, unquote, urlsplit
 
-from leveret.task_protocol.bulk import DEFAULT_RATE, LABELS_MARK, Selection
+from leveret.client import PreconditionFailed
+from leveret.extensions.operations import Invoke, Invoked, Name, ReadReply
+from leveret.task_protocol.bulk import DEFAULT_RATE, Selection
 from leveret.task_protocol.labels import GivenLabels, check_labels, encode_labels
-from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
+from leveret.tasks.sending.destinations import destination_for
 
-REQUEST_TIMEOUT_S: Final = 30.0
+if TYPE_CHECKING:
+    from leveret.tasks import App
+    from leveret.tasks.protocol.operations import OperationChannel
+
+HTTP_TIMEOUT_S: Final = 30.0
+type _Invoke = Callable[..., Any]
+"""Runs the operation with the given name and keyword arguments, and returns its reply."""
 
 
 class FailedCalls:
     """The failed calls that match a filter at this moment. Later failures aren't included.
 
-    `url` is the address of a node's management page, with a user and a password. The filters are
-    those of `leveret ctl list_failed_calls`. All methods block, and may raise `OperationalError`.
+    Pass an app, to use its connection and its virtual host. Or pass the `url` of a node's
+    management page, with a user and a password. Either way, the user needs the tag `management`.
+
+    The filters are those of `leveret ctl list_failed_calls`. All methods block, and may raise
+    `OperationalError`.
 
     Examples:
-        >>> def send_the_mails_again(url: str) -> int:
-        ...     return FailedCalls(url, task="shop.mail", newer_than="2h").rerun(rate=50)
+        >>> def send_the_mails_again(app: App) -> int:
+        ...     return FailedCalls(app, task="shop.mail", newer_than="2h").rerun(rate=50)
     """
 
     def __init__(
         self,
-        url: str,
+        url: App | str,
         *,
-        vhost: str = "/",
+        vhost: str | None = None,
         queue: str = "",
         task: str = "",
         error: str = "",
@@ -43,14 +55,12 @@ class FailedCalls:
         newer_than: str | float = "",
         older_than: str | float = "",
     ) -> None:
-        api = _HttpApi(url)
-        path = f"failed-calls/{quote(vhost, safe='')}"
-        queues = [queue] if queue else [row["queue"] for row in api.send("GET", path)]
-        filters = {"task": task, "error": error, "text": text, "details": str(details)}
-        filters |= _label_filter(labels)
+        invoke = _invoker(url, vhost)
+        queues = [queue] if queue else [row["queue"] for row in invoke("list_failed_queues")]
+        filters = {"task": task, "error": error, "text": text, **_label_filter(labels)}
         filters |= {"newer_than": str(newer_than), "older_than": str(older_than)}
         self._selection = Selection(
-            partial(api.batch, f"{path}/{quote(one, safe='')}", **filters) for one in queues
+            partial(invoke, "failed_calls", queue=one, details=details, **filters) for one in queues
         )
         self.count = self._selection.count
         """The number of calls."""
@@ -82,33 +92,30 @@ class WorkflowRuns:
     `text` selects runs by a part of their ID. Everything else works as in `FailedCalls`.
 
     Examples:
-        >>> def resume_the_orders(url: str) -> int:
-        ...     return WorkflowRuns(url, "failure", workflow="shop.order").resume(rate=20)
+        >>> def resume_the_orders(app: App) -> int:
+        ...     return WorkflowRuns(app, "failure", workflow="shop.order").resume(rate=20)
     """
 
     def __init__(
         self,
-        url: str,
+        url: App | str,
         state: str,
         *,
-        vhost: str = "/",
+        vhost: str | None = None,
         workflow: str = "",
         text: str = "",
         labels: GivenLabels | None = None,
         details: int = 0,
     ) -> None:
-        api = _HttpApi(url)
-        quoted_vhost = quote(vhost, safe="")
+        invoke = _invoker(url, vhost)
         filters = {"state": state, "workflow": workflow, "text": text, **_label_filter(labels)}
-        request = partial(api.batch, f"workflow-batches/{quoted_vhost}", **filters)
-        self._selection = Selection([request])
+        self._selection = Selection([partial(invoke, "run_batch", **filters)])
         self.count = self._selection.count
         """The number of runs."""
         self.runs: list[dict[str, Any]] = []
         """With `details`, that many of the newest runs: `workflow`, `run`, `labels` and more."""
         if details and self.count:
-            query = urlencode({**filters, "count": details})
-            self.runs = api.send("GET", f"workflow-runs/{quoted_vhost}?{query}")
+            self.runs = invoke("list_runs", count=details, **filters)
 
     def retry(
         self,
@@ -162,40 +169,61 @@ def _apply(
     return count
 
 
-class _HttpApi:
-    def __init__(self, url: str) -> None:
-        self._url = urlsplit(url)
-        if self._url.scheme not in {"http", "https"} or not self._url.hostname:
-            raise ValueError("url must have the form http://USER:PASSWORD@HOST:15672")
+def _invoker(url: App | str, vhost: str | None) -> _Invoke:
+    if isinstance(url, str):
+        parts = urlsplit(url)
+        if parts.scheme in {"http", "https"} and parts.hostname:
+            return partial(_invoke_over_http, parts, vhost="/" if vhost is None else vhost)
+    elif hasattr(url, "_transports"):  # an app, or a proxy of one
+        return partial(_invoke_over_amqp, url, **({} if vhost is None else {"vhost": vhost}))
+    raise ValueError("pass an app, or a url of the form http://USER:PASSWORD@HOST:15672")
 
-    def batch(self, path: str, action: str, **fields: object) -> Any:
-        if action != "count":
-            return self.send("POST", f"{path}/{action}", json.dumps(fields))
-        reply = self.send("GET", f"{path}?{urlencode(fields)}")
-        if fields.get("labels") and reply["matched"] and not reply["start"].endswith(LABELS_MARK):
-            raise OperationalError("this node can't filter by labels. Upgrade it, or use another")
-        return reply
 
-    def send(self, method: str, path: str, body: str | None = None) -> Any:
-        from http import client  # noqa: PLC0415 - slow to import, and rarely needed
+def _invoke_over_amqp(app: App, name: Name, /, **arguments: str | int) -> Any:
+    destination_for(app).flush()
+    ask = partial(_ask_node, Invoke(name, arguments))
+    return json.loads(app._transports.for_thread().run_operation(ask))
 
-        url = self._url
-        credentials = unquote(f"{url.username or ''}:{url.password or ''}")
-        login = b64encode(credentials.encode()).decode()
-        headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
-        kind = client.HTTPSConnection if url.scheme == "https" else client.HTTPConnection
-        address = url.netloc.rpartition("@")[2]
-        try:
-            with closing(kind(address, timeout=REQUEST_TIMEOUT_S)) as connection:
-                connection.request(method, f"{url.path.rstrip('/')}/api/{path}", body, headers)
-                response = connection.getresponse()
-                reply = json.load(response)
-        except (OSError, ValueError, client.HTTPException) as error:
-            raise OperationalError(
-                f"the HTTP API at {address} did not answer: {error}. Check the address of the "
-                "management page, or use another node"
-            ) from error
-        if response.status >= 300:
-            reason = "; ".join(str(reply[key]) for key in ("reason", "remedy") if reply.get(key))
-            raise OperationalError(f"the node refused the request ({response.status}): {reason}")
-        return reply
+
+async def _ask_node(request: Invoke, channel: OperationChannel) -> bytes:
+    if not channel.capabilities.is_leveret:
+        raise ImproperlyConfigured("for FailedCalls and WorkflowRuns, the broker must be Leveret")
+    try:
+        reply = await channel.request(request, Invoked)
+    except PreconditionFailed as error:
+        raise OperationalError(
+            "this node is too old for bulk actions over an app's connection. Upgrade it, or pass "
+            f"the address of its management page. Reason: {error}"
+        ) from None
+    if reply.error:
+        raise OperationalError(f"the node refused the request: {reply.error}")
+    parts = [reply.json]
+    while reply.has_more:
+        reply = await channel.request(ReadReply(), Invoked)
+        parts.append(reply.json)
+    return b"".join(parts)
+
+
+def _invoke_over_http(url: SplitResult, name: Name, /, **arguments: str | int) -> Any:
+    from http import client  # noqa: PLC0415 - slow to import, and rarely needed
+
+    credentials = unquote(f"{url.username or ''}:{url.password or ''}")
+    login = b64encode(credentials.encode()).decode()
+    headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
+    kind = client.HTTPSConnection if url.scheme == "https" else client.HTTPConnection
+    address = url.netloc.rpartition("@")[2]
+    path = f"{url.path.rstrip('/')}/api/ctl/{name}"
+    try:
+        with closing(kind(address, timeout=HTTP_TIMEOUT_S)) as connection:
+            connection.request("POST", path, json.dumps(arguments), headers)
+            response = connection.getresponse()
+            reply = json.load(response)
+    except (OSError, ValueError, client.HTTPException) as error:
+        raise OperationalError(
+            f"the HTTP API at {address} did not answer: {error}. Check the address of the "
+            "management page, or use another node"
+        ) from error
+    if response.status >= 300:
+        reason = "; ".join(str(reply[key]) for key in ("reason", "remedy") if reply.get(key))
+        raise OperationalError(f"the node refused the request ({response.status}): {reason}")
+    return reply["ok"]

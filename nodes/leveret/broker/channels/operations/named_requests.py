@@ -5,13 +5,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.amqp import errors
-from leveret.extensions import requests, resumption, revocations, task_limits, waiting_calls
+from leveret.extensions import (
+    operations,
+    requests,
+    resumption,
+    revocations,
+    task_limits,
+    waiting_calls,
+)
 from leveret.extensions.key_watches import Watch
 from leveret.extensions.pauses import SetPause
 from leveret.extensions.periodic_tasks import ManagePeriodicTask
 from leveret.extensions.run_states import GetRunState
 
-from . import key_watches, pauses, periodic_tasks, revoked_calls, run_states, sessions
+from . import invocations, key_watches, pauses, periodic_tasks, revoked_calls, run_states, sessions
 from . import task_limits as task_limit_requests
 from . import waiting_calls as waiting_call_requests
 
@@ -28,6 +35,7 @@ _HANDLERS: Final[dict[type | UnionType, Handler]] = {
     ManagePeriodicTask: periodic_tasks.handle_request,
     SetPause: pauses.handle_request,
     Watch: key_watches.handle_request,
+    operations.Request: invocations.handle_request,
     resumption.Request: sessions.handle_request,
     revocations.Request: revoked_calls.handle_request,
     task_limits.Request: task_limit_requests.handle_request,
