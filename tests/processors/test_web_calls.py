@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import base64
+import gzip
 import hashlib
 import hmac
 import json
+import zlib
 from types import SimpleNamespace
 
 import pytest
@@ -74,8 +76,7 @@ async def test_a_call_is_made_again_until_it_works_and_has_the_same_key(
         b"",  # vanishes
         None,  # is silent
         b"no HTTP at all\r\n\r\n",
-        says(body=b"{} and no more", content_length="1000", connection="close"),
-        says(body=b"<html>", content_type="application/json"),
+        says(502, b"{} and no more", content_length="1000", connection="close"),
         says(503, b"later", retry_after="7"),
         says(body=b'"at last"'),
     ]
@@ -91,6 +92,78 @@ async def test_a_call_is_made_again_until_it_works_and_has_the_same_key(
     assert b'"at last"' == came.body
     assert len(lies) == len(asked.requests)
     assert len({request.headers["idempotency-key"] for request in asked.requests}) == 1
+
+
+CUT_SHORT = says(body=b"{}", content_length="1000", connection="close")
+ANSWERS = [
+    (says(204, b""), None),
+    (says(201, b"", content_encoding="gzip"), None),
+    (says(body=gzip.compress(b"[1]"), content_encoding="GZIP"), [1]),
+    (says(body=zlib.compress(b"[2]"), content_encoding="deflate"), [2]),
+    (says(body=b"K\xf6ln", content_type='text/plain; charset="ISO-8859-1"'), "Köln"),
+    (says(body='"Köln"'.encode(), content_type="application/json; charset=latin1"), "Köln"),
+    (says(body=b"text", content_type="text/plain; charset=unknown"), "text"),
+]
+UNUSABLE_ANSWERS = [
+    (CUT_SHORT, "is incomplete"),
+    (says(body=b"{}", content_length="1000"), "did not answer within"),
+    (says(body=b"<html>"), "is not valid JSON"),
+    (says(body=b"\xff\xd8\xff", content_type="image/jpeg"), "is not text"),
+    (says(content_type="x" * 256), "more than 255 bytes"),
+    (says(content_encoding="br"), "Content-Encoding 'br'"),
+    (says(body=gzip.compress(b"{}")[:-4], content_encoding="gzip"), "complete gzip stream"),
+    (says(body=gzip.compress(bytes(5 << 20)), content_encoding="gzip"), "is larger than"),
+]
+
+
+async def test_a_request_that_succeeded_is_not_repeated(monkeypatch, autojump_clock) -> None:
+    answers = [answer for answer, _ in ANSWERS + UNUSABLE_ANSWERS]
+    async with (
+        service(monkeypatch, lambda request: answers[json.loads(request.body)["id"]]) as asked,
+        lab(queues=("in", "out"), **HOSTS) as here,
+    ):
+        await here.set("c", **CALL, answer_field="found", src_prefetch_count=1)
+        bodies = [b'{"id": %d}' % number for number in range(len(answers))]
+        await publish(here, *bodies, headers={"place": "x"})
+        done = await here.take("out", len(ANSWERS))
+        failed = await here.take("processor.c.failed", len(UNUSABLE_ANSWERS))
+
+    assert len(answers) == len(asked.requests)
+    assert [value for _, value in ANSWERS] == [json.loads(one.body)["found"] for one in done]
+    for (_, problem), one in zip(UNUSABLE_ANSWERS, failed, strict=True):
+        assert problem in one.properties.headers["x-processor-error"]
+        assert 200 == one.properties.headers["x-processor-status"]
+
+
+async def test_a_get_whose_answer_breaks_off_is_repeated(monkeypatch, autojump_clock) -> None:
+    answers = [CUT_SHORT, says(204, b"")]
+    async with (
+        service(monkeypatch, lambda _: answers.pop(0)),
+        lab(queues=("in", "out"), **HOSTS) as here,
+    ):
+        await here.set("c", **CALL, method="GET")
+        await publish(here, b'{"id": 1}', headers={"place": "x"})
+        [came] = await here.take("out", 1)
+
+    assert (b"", None) == (came.body, came.properties.content_type)
+
+
+async def test_retry_after_is_obeyed_up_to_a_day(monkeypatch, autojump_clock) -> None:
+    pauses = ["70", "Sun, 06 Nov 1994 08:01:30 GMT", "Sun Nov  6 08:00:20 1994", "soon", "86401"]
+    times = []
+
+    def answer(_):
+        times.append(trio.current_time())
+        return says(429, retry_after=pauses.pop(0), date="Sun, 06 Nov 1994 08:00:00 GMT")
+
+    async with service(monkeypatch, answer), lab(queues=("in", "out"), **HOSTS) as here:
+        await here.set("c", **CALL, attempts=10)
+        await publish(here, b'{"id": 1}', headers={"place": "x"})
+        await trio.sleep(190)
+        [failed] = await here.take("processor.c.failed", 1)
+
+    assert [0, 70, 160, 180, 188] == [round(one - times[0]) for one in times]
+    assert "more than a day" in failed.properties.headers["x-processor-error"]
 
 
 async def test_failed_call_goes_to_the_failed_queue_with_the_start_of_the_response(

@@ -15,6 +15,7 @@ import trio
 
 from leveret.amqp.fields import Long
 from leveret.common.backoff import doubled
+from leveret.node.http_responses import RETRY_AFTER_MAX_S
 
 from .allow_list_backend import AllowListBackend
 from .allowed_hosts import HostRefused
@@ -27,20 +28,12 @@ from .definition import (
 )
 from .destination import Destination
 from .expressions import INLINE_COST_MAX, Expression, ExpressionError, Template
-from .messages import (
-    JSON_CONTENT_TYPE,
-    ProcessingFailed,
-    decode_body,
-    encode_json,
-    is_json,
-    media_type_of,
-    with_headers,
-)
+from .messages import JSON_CONTENT_TYPE, ProcessingFailed, encode_json, with_headers
+from .web_response import WebResponse
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from leveret.amqp.fields import Value
     from leveret.broker.access import ThreadRunner
     from leveret.storage import SyncBarrier
 
@@ -50,9 +43,6 @@ if TYPE_CHECKING:
     Headers = list[tuple[str, str]]
 
 
-RESPONSE_BYTES_MAX: Final = 4 << 20
-RESPONSE_EXCERPT_LENGTH: Final = 1_000
-"""The maximum number of characters of a response to put in a failed message's headers."""
 HOST_REFUSED_RETRY_DELAY_S: Final = 10.0
 """The delay before retrying a host that the allow-list refused.
 
@@ -70,25 +60,8 @@ INVALID_CHARACTER_ERROR: Final = (
 """The error text to use instead of the HTTP library's, which would reveal all request headers."""
 RETRYABLE_STATUSES: Final = frozenset({408, 425, 429, *range(500, 600)}) - {501, 505}
 """The HTTP statuses for which a retry may succeed."""
-
-
-class WebResponse:
-    """A web service's response."""
-
-    def __init__(self, status: int, content_type: str, body: bytes, retry_after_s: float) -> None:
-        self.status = status
-        self.content_type = content_type
-        """The content type, or "" if the response has none."""
-        self.body = body
-        self.retry_after_s = retry_after_s
-
-    @property
-    def failure_headers(self) -> dict[str, Value]:
-        """The headers for a failed message: this response's status and a body excerpt."""
-        data = self.body[: 4 * RESPONSE_EXCERPT_LENGTH]  # may cut a character in two
-        text = data.decode("utf-8-sig", errors="ignore")
-        beginning = text[:RESPONSE_EXCERPT_LENGTH]
-        return {"x-processor-status": Long(self.status), "x-processor-answer": beginning}
+CONTENT_CODINGS: Final = frozenset({"br", "compress", "deflate", "gzip", "x-gzip", "zstd"})
+"""The values of a message's content encoding that HTTP shares. Others name a charset."""
 
 
 class CallFailed(Exception):
@@ -237,16 +210,20 @@ class WebCaller:
                 await trio.sleep(HOST_REFUSED_RETRY_DELAY_S)
             except CallFailed as error:
                 failures += 1
-                if failures == definition.attempts:
+                asked_s = 0.0 if error.response is None else error.response.retry_after_s
+                if failures == definition.attempts or asked_s > RETRY_AFTER_MAX_S:
                     reason = (
                         f"{failures} requests to {self._url.host} failed; the last error: {error}"
                     )
+                    if asked_s > RETRY_AFTER_MAX_S:
+                        reason += ", and its Retry-After asks for a pause of more than a day"
                     if error.response is None:
                         raise ProcessingFailed(reason) from None
                     return error.response, reason
                 delay_s = doubled(definition.retry_delay_s, RETRY_DELAY_MAX_S, failures - 1)
-                asked_s = 0.0 if error.response is None else error.response.retry_after_s
-                await trio.sleep(min(max(delay_s, asked_s), RETRY_DELAY_MAX_S))
+                if asked_s > RETRY_DELAY_MAX_S:
+                    self._on_blocked(f"{self._url.host} has asked for a pause of {asked_s:.0f} s")
+                await trio.sleep(max(delay_s, asked_s))
 
     def _output_for_response(
         self, input_message: InputMessage, web_response: WebResponse, failure: str
@@ -254,9 +231,9 @@ class WebCaller:
         """Return the output for a response.
 
         Raises:
-            ProcessingFailed: the response is an error, and no queue is set for its status.
+            ProcessingFailed: the response is unusable, or an error without a queue for its status.
         """
-        if 200 <= web_response.status < 300 and not failure:
+        if web_response.is_success and not failure:
             if isinstance(self._definition, WebHookDefinition):
                 return []
             return [self._build_output_message(input_message, web_response, queue=None)]
@@ -295,6 +272,7 @@ class WebCaller:
             headers.append((name, _check_header_value(name, text)))
         custom_header_names = {name.lower() for name, _ in headers}
         content_type = input_message.properties.content_type
+        coding = ""
         if self._body_expression is not None:
             body = encode_json(
                 _evaluate_request_part("the request body", self._body_expression, input_message)
@@ -305,15 +283,19 @@ class WebCaller:
             content_type = None
         else:
             body = input_message.record.body
+            coding = (input_message.properties.content_encoding or "").lower()
         request_id = f"leveret-{self._cluster_id}-{input_message.id}"
         default = {
             "host": self._url.authority,
             "user-agent": "Leveret",
             "accept": "*/*",
+            "accept-encoding": "identity",
             "idempotency-key": request_id,
         }
         if content_type:
             default["content-type"] = content_type
+        if coding in CONTENT_CODINGS:
+            default["content-encoding"] = coding
         context = (input_message.properties.headers or {}).get("traceparent")
         if isinstance(context, str) and _TRACEPARENT_PATTERN.fullmatch(context):
             default["traceparent"] = context
@@ -347,7 +329,10 @@ class WebCaller:
             CallFailed, HostRefused, ProcessingFailed
         """
         url = self._url
+        method = self._definition.method
+        content = None if not body and method in {"GET", "DELETE"} else body
         web_response = None
+        failure = ""
         try:
             with trio.fail_after(self._definition.timeout_s):
                 try:
@@ -364,13 +349,12 @@ class WebCaller:
                 except UnicodeEncodeError:
                     raise ProcessingFailed(INVALID_CHARACTER_ERROR) from None
                 async with self._connection_pool.stream(
-                    self._definition.method, request_url, headers=data, content=body
+                    method, request_url, headers=data, content=content
                 ) as response:
-                    web_response = await self._read_response(response)
+                    web_response = WebResponse(response, self._now_ms() / 1000)
+                    await web_response.read(response)
         except trio.TooSlowError:
-            raise CallFailed(
-                f"the web service did not answer within {self._definition.timeout_s:g} s"
-            ) from None
+            failure = f"the web service did not answer within {self._definition.timeout_s:g} s"
         except http.LocalProtocolError:
             raise ProcessingFailed(INVALID_CHARACTER_ERROR) from None
         except (
@@ -379,47 +363,17 @@ class WebCaller:
             http.TimeoutException,
             OSError,  # raised by TLS
         ) as error:
-            raise CallFailed(f"{type(error).__name__}: {error}".rstrip(": ")) from None
+            failure = f"{type(error).__name__}: {error}".rstrip(": ")
+        if web_response is None:
+            raise CallFailed(failure)
+        if failure:
+            web_response.problem = f"is incomplete ({failure})"
         if web_response.status in RETRYABLE_STATUSES:
             raise CallFailed(
                 f"the web service answered with the status {web_response.status}", web_response
             )
-        return web_response
-
-    async def _read_response(self, response: http.Response) -> WebResponse:
-        """Read a response.
-
-        Raises:
-            CallFailed: the body is too large, or claims to be JSON but isn't.
-        """
-        headers = {name.lower(): text for name, text in response.headers}
-        retry_after = headers.get(b"retry-after", b"")
-        content_type = headers.get(b"content-type", b"").decode("latin-1")
-        body = b""
-        async for part in response.aiter_stream():
-            body += part
-            if (
-                isinstance(self._definition, WebHookDefinition)
-                and len(body) > RESPONSE_EXCERPT_LENGTH
-            ):
-                break  # a webhook's response body isn't used
-            if len(body) > RESPONSE_BYTES_MAX:
-                raise CallFailed(
-                    f"the web service's answer is larger than {RESPONSE_BYTES_MAX} bytes"
-                )
-        web_response = WebResponse(
-            response.status,
-            content_type,
-            body,
-            float(retry_after) if retry_after.isdigit() else 0.0,
-        )
-        is_success = 200 <= web_response.status < 300
-        is_published = is_success and isinstance(self._definition, WebCallDefinition)
-        if is_published and media_type_of(content_type) == JSON_CONTENT_TYPE and not is_json(body):
-            raise CallFailed(
-                "the web service's answer is not valid JSON, although its content type says JSON",
-                web_response,
-            )
+        if failure and method == "GET" and isinstance(self._definition, WebCallDefinition):
+            raise CallFailed(failure)  # its only purpose was to get the body
         return web_response
 
     # The following methods handle the response.
@@ -437,6 +391,7 @@ class WebCaller:
         """Build the output message for a response."""
         definition = self._definition
         assert isinstance(definition, WebCallDefinition)
+        web_response.check()
         properties = with_headers(input_message.properties, {"x-status": Long(web_response.status)})
         body = web_response.body
         if definition.answer_field is None:
@@ -448,7 +403,7 @@ class WebCaller:
                     "the message's body is not a JSON object, so the web service's answer cannot "
                     "be added to it"
                 )
-            value = decode_body(web_response.body, web_response.content_type)
+            value = web_response.value()
             body = encode_json({**input_message.body, definition.answer_field: value})
             properties.content_type = JSON_CONTENT_TYPE
             properties.content_encoding = None

@@ -451,7 +451,7 @@ async def _run_broker(
             nursery.start_soon(sample_clients, context.client_rates, context.listener)
             nursery.start_soon(services.recorder.run)
             if services.recorder.spans is not None:
-                nursery.start_soon(export_spans, services.recorder.spans, config)
+                nursery.start_soon(export_spans, services.recorder.spans, config, services.now_ms)
             nursery.start_soon(rpc.run)
             await nursery.start(replicas.run)
             if membership.listen is not None:  # a standalone node has no peers to track

@@ -15,6 +15,7 @@ import httpcore2 as http
 import trio
 
 from leveret.node.configuration.auth_sections import ProviderSection
+from leveret.node.http_responses import decode_content
 from leveret.node.tls import ProviderContext
 
 from .remote import ProviderError, ProviderUnreachable
@@ -90,7 +91,11 @@ class WebClient:
         Raises:
             ProviderError: no complete response arrived.
         """
-        headers: dict[bytes | str, bytes | str] = {"accept": "*/*", "user-agent": "Leveret"}
+        headers: dict[bytes | str, bytes | str] = {
+            "accept": "*/*",
+            "accept-encoding": "identity",
+            "user-agent": "Leveret",
+        }
         if form is not None:
             headers["content-type"] = "application/x-www-form-urlencoded"
         if authorization:
@@ -152,7 +157,11 @@ class WebClient:
                 await _close(connection)
         if len(body) > RESPONSE_BYTES_MAX:
             raise ProviderError(f"{origin} sent more than {RESPONSE_BYTES_MAX} bytes")
-        return WebResponse(reply.status, bytes(body))
+        try:
+            decoded = decode_content(reply.headers, bytes(body), RESPONSE_BYTES_MAX)
+        except ValueError as error:
+            raise ProviderError(f"the answer of {origin} {error}") from None
+        return WebResponse(reply.status, decoded)
 
 
 async def _close(connection: http.AsyncHTTPConnection) -> None:
