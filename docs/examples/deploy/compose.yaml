@@ -8,7 +8,8 @@ name: leveret
 
 x-node: &node
   image: leveret
-  restart: on-failure:5
+  # With `on-failure`, the nodes would stay down after a reboot.
+  restart: unless-stopped
   stop_grace_period: 15s
   # Healthy means caught up. To update, run `up --detach --no-deps --wait NODE` for each node.
   healthcheck:

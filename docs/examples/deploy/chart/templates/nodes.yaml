@@ -47,7 +47,11 @@ spec:
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
       # Without OnRootMismatch, each start would make the node's secrets readable by its group.
       securityContext:
-        { runAsNonRoot: true, runAsUser: 5672, fsGroup: 5672, fsGroupChangePolicy: OnRootMismatch }
+        runAsNonRoot: true
+        runAsUser: 5672
+        fsGroup: 5672
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
       {{- if .Values.spreadOverMachines }}
       affinity:
         podAntiAffinity:
@@ -81,6 +85,9 @@ spec:
         - name: node
           image: {{ .Values.image | quote }}
           command: [python, /scripts/run_pod.py]
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL] }
           env:
             - name: LEVERET_NODE_NAME
               valueFrom:
