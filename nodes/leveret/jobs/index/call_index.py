@@ -53,21 +53,26 @@ _DEAD_LETTER: Final = "dead letter:"
 """The key of a dead letter that hasn't returned to its own queue."""
 
 
-def _read_keys(queue: Queue, log: QueueLog, _: int, location: Location, header: bytes) -> set[str]:
+def _read_keys(queue: Queue, log: QueueLog, _: int, location: Location, head: Record) -> set[str]:
     """Return the keys of a stored message. It has none unless it is a call."""
 
     def read_body() -> bytes:
         return Record(read_record(log, location)).body
 
-    if (call := read_call(header, read_body)) is None:
+    if (call := read_call(header := head.header, read_body)) is None:
         return set()
     keys = call_keys.header_keys(call)
-    end = location.offset + location.size
-    tail = log.skim(location.entry)[end - min(TAIL_BYTES, body_size(header)) : end]
+    tail_bytes = min(TAIL_BYTES, body_size(header))
+    if len(head.octets) == location.size:
+        tail = head.octets[location.size - tail_bytes :]
+    else:
+        end = location.offset + location.size
+        tail = log.skim(location.entry)[end - tail_bytes : end]
     if not call_keys.is_plain(call, bytes(tail)):
         keys |= call_keys.body_keys(call, read_body())
-    origins = [call.headers.get(f"x-{which}-death-queue") for which in ("first", "last")]
-    if any(origins) and queue.name not in origins:
+    if head.is_dead_letter and all(
+        call.headers.get(f"x-{which}-death-queue") != queue.name for which in ("first", "last")
+    ):
         keys.add(_DEAD_LETTER)
     return keys
 

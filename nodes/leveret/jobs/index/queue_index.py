@@ -25,14 +25,14 @@ def hash_of(key: str) -> int:
 
 def read_headers(
     log: QueueLog, messages: Iterable[tuple[int, Location]]
-) -> Iterator[tuple[int, Location, bytes]]:
-    """Add its content header to each message. Don't pause in between."""
+) -> Iterator[tuple[int, Location, Record]]:
+    """Add its record to each message, perhaps without all of its body. Don't pause in between."""
     entries = {}
     for sequence, location in messages:
         entry, offset, size = location
         if entry not in entries:
             entries[entry] = read_heads(log, entry, size)
-        yield sequence, location, Record(entries[entry][offset : offset + size]).header
+        yield sequence, location, Record(entries[entry][offset : offset + size])
 
 
 class QueueIndex:
@@ -68,7 +68,7 @@ class QueueIndex:
         while not self.has_read(stop):
             yield
 
-    def read_step(self, keys_of: Callable[[int, Location, bytes], Collection[str]]) -> list[int]:
+    def read_step(self, keys_of: Callable[[int, Location, Record], Collection[str]]) -> list[int]:
         """Index a few more messages, and return the hashes of their keys."""
         messages: list[tuple[int, Location]] = []
         size_bytes = 0
@@ -80,8 +80,8 @@ class QueueIndex:
             messages.append((sequence, location))
             size_bytes += location.size
         sequences = defaultdict[int, list[int]](list)
-        for sequence, location, header in read_headers(self.log, messages):
-            if keys := keys_of(sequence, location, header):
+        for sequence, location, head in read_headers(self.log, messages):
+            if keys := keys_of(sequence, location, head):
                 self.indexed_count += 1
                 for key_hash in set(map(hash_of, keys)):
                     sequences[key_hash].append(sequence)

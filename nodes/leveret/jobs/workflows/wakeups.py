@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from heapq import heappop, heappush
 from typing import Final
 
+from leveret.amqp.delivery import Record as Message
 from leveret.broker.queues.interfaces import QueueLog
 from leveret.broker.queues.replicated.state import Location, QueueState
 from leveret.jobs.index.queue_index import QueueIndex
@@ -32,8 +33,8 @@ class Wakeups(QueueIndex):
         """Index a few more messages, and return them."""
         wakeups = []
 
-        def read_run(sequence: int, _: Location, header: bytes) -> list[str]:
-            wakeup = HistoryMessage(sequence, header, b"").to_record()
+        def read_run(sequence: int, _: Location, head: Message) -> list[str]:
+            wakeup = HistoryMessage(sequence, head.header, b"").to_record()
             wakeups.append(wakeup)
             if isinstance(wakeup, Expiry):
                 self.check_after(sequence, self.due_in_ms(sequence))
