@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from leveret.extensions.key_watches import Watch
 
     from . import blocking
+    from .broker_clock import BrokerClock
     from .capabilities import Capabilities
     from .channel import Channel
     from .connection import Connection
@@ -56,6 +57,11 @@ def channel_core(channel: Channel) -> ChannelCore:
 def connection_of(channel: Channel) -> ConnectionIO:
     """Return the connection that a channel belongs to."""
     return channel._connection
+
+
+def broker_clock_of(connection: Connection | blocking.Connection) -> BrokerClock | None:
+    """Return the cluster's time from the connection's last login, if the broker has told it."""
+    return connection._core.cluster_clock
 
 
 def capabilities_of(channel: Channel | blocking.Channel) -> Capabilities:

@@ -214,8 +214,8 @@ class Job:
             next_end = FAILURE if end in {FAILURE, REVOKED} else end
         found = {name: name in self.follow_ups for name in expected}
         next_ends = set(self.next_ends.values())
-        # Only a worker ends a chain or a chord, so it needs the call's message.
-        is_left_open = self.may_be_purged and end == REVOKED and next_ends == {NO_END}
+        # Only a worker calls errbacks, so it needs the call's message.
+        is_left_open = self.may_be_purged and end == REVOKED and next_ends <= {NO_END, REVOKED}
         if is_left_open and not any(found.values()):
             return
         if found != expected:

@@ -119,6 +119,7 @@ def test_a_signature_that_was_frozen_before_the_cancel_of_its_stamp_is_revoked(
         with pytest.raises(TaskRevokedError):
             earlier.delay().get(10)
         assert later.delay().get(10) is None
+        assert earlier.clone(task_id="another").delay().get(10) is None
 
 
 @pytest.mark.parametrize("mark", MARKS)
@@ -182,3 +183,21 @@ def test_the_result_of_a_group_revokes_the_chain_before_it(app, leveret_worker, 
 
     assert ["last"] == ran
     assert result == app.GroupResult.restore(result.id, app=app)
+
+
+@pytest.mark.parametrize("skew_s", [-3600, 3600])
+def test_the_first_call_of_a_process_has_the_clusters_time(
+    app, leveret_worker, remind, other, ran, skew_s
+):
+    app.conf.result_backend = None  # which would connect in any case
+    if is_later := skew_s < 0:
+        cancel(other)
+    with shifted_clock(skew_s):
+        (remind.si("first") | marked(remind, "stamp", "marked")).delay()
+    if not is_later:
+        cancel(other)
+    with leveret_worker(app):
+        for _ in range(2):  # the chain's second task has been in the queue by then
+            other.send_task("remind", ("last",)).get(10)
+
+    assert is_later == ("marked" in ran)

@@ -72,8 +72,9 @@ class Shop:
         return reply
 
     def chord_queues(self):
-        queues = self.here.parts[1].services.queues_without_histories.values()
-        return [one.name for one in queues if one.name.startswith(CHORD_QUEUE_PREFIX)]
+        model = self.here.parts[1].services.catalog.model
+        found = (*model.queues("/"), *model.exchanges("/"))
+        return [one.name for one in found if one.name.startswith(CHORD_QUEUE_PREFIX)]
 
 
 @pytest.fixture

@@ -98,6 +98,12 @@ async def absent_chords(
     return absent
 
 
+def has_failed_part(context: JobContext, chord: Queue) -> bool:
+    """Return whether a worker has marked a chord as failed, by binding its queue."""
+    parts = CHORD_QUEUE_PREFIX + _group_id(chord)
+    return any(one.source for one in context.catalog.model.bindings_to(chord.vhost, "queue", parts))
+
+
 def _group_id(queue: Queue) -> str:
     return queue.name.removeprefix(CHORD_QUEUE_PREFIX).removesuffix(CHORD_BODY_SUFFIX)
 

@@ -14,6 +14,7 @@ from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
 from leveret.broker.stream_keys import KEY_BYTES_MAX
 from leveret.extensions import revocations
 from leveret.jobs.context import JobContext
+from leveret.jobs.lookup import look_up
 from leveret.node.operations.errors import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.ids import is_generated_id
@@ -22,7 +23,7 @@ from leveret.task_protocol.revocations import stamp_keys
 
 from .confirmation import confirm_later, find_unconfirmed, read_states
 from .store import RevocationStore
-from .waiting_calls import FoundCalls, find_calls, release_calls
+from .waiting_calls import FoundCalls, release_calls
 
 RELEASE_WAITS_S: Final = (0, 0.02, 0.08, 0.2, 0.7)
 """The delays between polls of a unique key that a worker holds. A running call keeps its key."""
@@ -167,14 +168,11 @@ async def close_revocations(
 ) -> list[str]:
     """Close revocations, and return the IDs of those that must stay open.
 
-    A call can come again from a second message, or if its parent is redelivered. The parents are
-    searched first, because a parent sends the call before its own message leaves.
+    A call can come again from a second message, or if its parent is redelivered.
     """
-    senders = await find_calls(context, vhost, set(parents.values()) - {""}, "find")
-    copies = await find_calls(context, vhost, parents, "find")
-    if not (senders.is_complete and copies.is_complete):
-        return list(parents)
-    still_open = [id_ for id_ in parents if id_ in copies.names or parents[id_] in senders.names]
+    presences = await look_up(context, vhost, {*parents, *parents.values()} - {""})
+    present = {id_ for id_, presence in presences.items() if presence != "absent"}
+    still_open = [id_ for id_ in parents if id_ in present or parents[id_] in present]
     await RevocationStore(context, vhost).close(sorted(parents.keys() - still_open))
     return still_open
 

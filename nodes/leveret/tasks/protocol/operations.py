@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
+from leveret.amqp import spec
 from leveret.amqp.fields import Value
 from leveret.client import (
+    AccessRefused,
     Channel,
     Deliveries,
     Message,
+    NotFound,
     Properties,
     Queue,
     blocking,
@@ -108,6 +112,25 @@ class OperationChannel:
         self, queue: str, exchange: str, routing_key: str, *, arguments: Mapping[str, Value] | None
     ) -> None:
         await completed(self._channel.bind_queue(queue, exchange, routing_key, arguments=arguments))
+
+    async def mark_queue(self, queue: str, mark: str) -> None:
+        """Create an exchange that lasts as long as the queue. A reconnect doesn't restore it."""
+        assert isinstance(self._channel, Channel), "only workers mark queues"
+        try:
+            await self.declare_exchange(
+                mark, "direct", durable=True, auto_delete=True, arguments=None
+            )
+            await self.bind_queue(queue, mark, "", arguments=None)
+        finally:
+            topology = lowlevel.channel_core(self._channel).topology
+            topology.forget(spec.ExchangeDeclare(exchange=mark))
+
+    async def has_mark(self, mark: str) -> bool:
+        """Return whether `mark_queue` has created this exchange. If not, the channel closes."""
+        with suppress(NotFound, AccessRefused):
+            await completed(self._channel.declare_exchange(mark, passive=True))
+            return True
+        return False
 
     async def delete_queue(self, queue: str, *, if_empty: bool = False) -> None:
         await completed(self._channel.delete_queue(queue, if_empty=if_empty))

@@ -5,14 +5,22 @@ Spec: docs/decisions/0040-a-cancel-is-kept-by-key.md.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol import clock
 from leveret.tasks.config import dialects
 
+from .canvas import leaf_tasks
+
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from leveret.client.broker_clock import BrokerClock
     from leveret.tasks import App
+    from leveret.tasks.protocol.operations import OperationChannel
+
+    from .signature import Signature
 
 _TICK_S: Final = 1e-6
 
@@ -23,8 +31,20 @@ class CallClock:
     def __init__(self, app: App) -> None:
         self._app = app
         self._broker_clock: BrokerClock | None = None
+        self._has_logged_in = False
         self._latest_call_s = 0.0
         self._latest_cancel_s = 0.0
+
+    def needs_login(self, call: Signature, options: Mapping[str, Any]) -> bool:
+        """Return whether a call needs the cluster's time, and the app may not know that yet."""
+        if self._has_logged_in or self._app._transports.broker_clock:
+            return False
+        all_options = chain([options, call.options], (one.options for one in leaf_tasks(call)))
+        return any(one.get("stamped_headers") or one.get("task_id") for one in all_options)
+
+    async def log_in(self, channel: OperationChannel) -> None:
+        """An operation that only makes its transport connect, before a call takes its time."""
+        self._has_logged_in = channel.is_reusable = True
 
     def call_time(self) -> float:
         """Return the time of a call that is made now, as `revocations.applies` takes it."""

@@ -58,6 +58,7 @@ def plan_call(
     if not call.is_through:  # otherwise the signature is already a private copy
         call = deepcopy(call.group() if isinstance(call, chunks) else call)
     if options:
+        call._forget_call_time(options)
         if call.is_through and app.routes.dialect.none_clears_option:
             call.options.update(dict.fromkeys(options.keys() & TASK_ATTRIBUTE_OPTIONS))
         call.options.update({**check_call_options(app, options), **call.stamps})

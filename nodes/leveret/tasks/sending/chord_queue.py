@@ -12,7 +12,7 @@ How a worker learns that its part is the last depends on the library that starte
   size is stored in `CHORD_STREAM`, and each worker compares it with the queue's length.
 
 If a part fails that an operator can run again, the queue stays, and collects the other parts. A
-note in `CHORD_STREAM` says that the failure has been passed on.
+mark on it says that the failure has been passed on.
 """
 
 from __future__ import annotations
@@ -36,9 +36,7 @@ from leveret.client import (
 from leveret.client.any_client import completed
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, CHORD_STREAM
 from leveret.tasks.protocol.operations import AnyDeliveries, AnyMessage, Operation, OperationChannel
-from leveret.tasks.results.queue import stream_queue
 from leveret.tasks.results.store import delete_keys, read_stored
-from leveret.tasks.transport.publish_planner import declare_stream
 
 from .planner import MULTI_PART_HEADER
 from .shared_body import body_queue_name
@@ -222,31 +220,33 @@ class ChordQueue:
         await channel.delete_queue(self.name)  # while we still consume it exclusively
         await channel.cancel(deliveries)
 
-    async def suspend(self, round_: int, on_first_failure: Callable[[], object]) -> None:
+    async def suspend(
+        self, channel: OperationChannel, on_first_failure: Callable[[], object], round_: int
+    ) -> None:
         """Like `fail`, but keep the parts, so that the chord completes if the failed one succeeds.
 
         round_: tells apart the chords that one frozen signature has started.
-
-        Raises:
-            AccessRefused: the user may not use `CHORD_STREAM`.
         """
-
-        async def suspend(channel: OperationChannel) -> None:
-            await declare_stream(channel, stream_queue(CHORD_STREAM, CHORD_STREAM_RETENTION_S))
-            if (deliveries := await self._await_lock(channel)) is None:
-                return
-            if not await self._is_suspended(round_):
-                await completed(on_first_failure())
-                await self.store_layout(channel, failed_round=round_)
-            await channel.cancel(deliveries)
-
-        if not await self._is_suspended(round_):  # Many parts may fail, and needn't take turns.
-            await self._on_new_channel(suspend)
+        if await self._is_suspended(round_):  # Many parts may fail, and needn't take turns.
+            return
+        if (deliveries := await self._await_lock(channel)) is None:
+            return
+        if not await self._is_suspended(round_):
+            await completed(on_first_failure())
+            try:
+                await self._on_new_channel(
+                    lambda new: new.mark_queue(self.name, self._mark(round_))
+                )
+            except AccessRefused, NotFound:  # Without the mark, each failure would be the first.
+                await channel.delete_queue(body_queue_name(self.group_id))
+                await channel.delete_queue(self.name)
+        await channel.cancel(deliveries)
 
     async def _is_suspended(self, round_: int) -> bool:
-        with suppress(AccessRefused):
-            return (await self._on_new_channel(self._read_layout)).get("failed_round") == round_
-        return False
+        return await self._on_new_channel(lambda new: new.has_mark(self._mark(round_)))
+
+    def _mark(self, round_: int) -> str:
+        return f"{self.name}.failed.{round_}"
 
     async def _await_lock(self, channel: OperationChannel) -> AnyDeliveries | None:
         """Lock the queue, or return None if the chord has ended."""

@@ -68,10 +68,13 @@ class Sender:
     ) -> Any:
         app = self._app
         destination = destination_for(app)
-        if (options or call.options or call.subtask_type) and destination.starts_calls:
+        may_be_marked = (options or call.options or call.subtask_type) and destination.starts_calls
+        if may_be_marked:
             check_options(app, call, options)
         if not options.keys().isdisjoint(CONNECTION_OPTIONS):
             destination, options = destination.for_connection(app, call, options)
+        elif may_be_marked and destination.is_broker and self.clock.needs_login(call, options):
+            app._transports.for_thread().run_operation(self.clock.log_in)
         plan = run_to_end(plan_call(app, call, args, kwargs, options, destination))
         return destination.send(app, plan)
 
@@ -89,6 +92,8 @@ class Sender:
         async def send() -> Any:
             if (options or call.options or call.subtask_type) and destination.starts_calls:
                 check_options(app, call, options)
+                if destination.is_broker and self.clock.needs_login(call, options):
+                    await app._transports.for_loop().run_operation_async(self.clock.log_in)
             await app._results.prepare_reply_to()
             plan = await run_cooperatively(plan_call(app, call, args, kwargs, options, destination))
             return await destination.send_async(app, plan)

@@ -12,6 +12,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self
 
 from leveret.task_protocol.ids import id_text
+from leveret.task_protocol.revocations import CALLED_AT_HEADER
 from leveret.tasks.config.call_options import ID_OPTIONS
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.support.current import current_app
@@ -202,6 +203,7 @@ class Signature(dict[str, Any], Generic[Value_co]):  # noqa: UP046 - shared defa
         copy = deepcopy(self)
         copy.take(args, kwargs)
         if options:
+            copy._forget_call_time(options)
             copy["options"] = {**copy.options, **with_text_ids(options), **copy.stamps}
         return copy
 
@@ -245,8 +247,14 @@ class Signature(dict[str, Any], Generic[Value_co]):  # noqa: UP046 - shared defa
         """Set options, and return this signature."""
         if immutable is not None:
             self.set_immutable(immutable)
+        self._forget_call_time(options)
         self.options.update(with_text_ids(options))
         return self
+
+    def _forget_call_time(self, options: Mapping[str, Any]) -> None:
+        """With another ID, a frozen signature is a new call, which no earlier cancel reaches."""
+        if "task_id" in options and str(options["task_id"]) != str(self.options.get("task_id")):
+            self.options.pop(CALLED_AT_HEADER, None)
 
     def set_immutable(self, immutable: bool) -> None:  # noqa: FBT001 - as in Celery
         """Set whether the signature ignores further arguments."""

@@ -35,8 +35,10 @@ from leveret.client.blocking.bulk import start_publishing, wait_for_answers
 from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.client.blocking.progress import ProgressTimer
 from leveret.client.blocking.waits import run_within, time_left
+from leveret.client.broker_clock import BrokerClock
 from leveret.client.core.message import BaseMessage
 from leveret.client.core.window import PendingPublish
+from leveret.client.lowlevel import broker_clock_of
 from leveret.extensions.key_watches import WATCHED_KEYS_MAX
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
@@ -183,6 +185,12 @@ class BlockingTransport(Transport):
         if (connection := self._connection) is not None:
             connection.timeout_s = timeout_s
         return timeout_s
+
+    @property
+    def broker_clock(self) -> BrokerClock | None:
+        """The cluster's time, once this transport has connected."""
+        connection = self._connection
+        return None if connection is None else broker_clock_of(connection)
 
     @property
     def blocked(self) -> str | None:

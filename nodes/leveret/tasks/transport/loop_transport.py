@@ -20,10 +20,12 @@ from leveret.client import (
     ClientError,
     Deliveries,
 )
+from leveret.client.broker_clock import BrokerClock
 from leveret.client.core.message import BaseMessage
 from leveret.client.loops import current_loop
 from leveret.client.lowlevel import (
     ack_nowait,
+    broker_clock_of,
     change_watch,
 )
 from leveret.extensions.key_watches import WATCH_ARGUMENT
@@ -94,6 +96,11 @@ class LoopTransport(Transport):
         """After `stop_accepting`, wait for the requests under way, unless the broker is away."""
         if self._connection.is_connected and not self._users.all_left.done():
             await await_future(self._users.all_left)
+
+    @property
+    def broker_clock(self) -> BrokerClock | None:
+        """The cluster's time, once this transport has connected."""
+        return broker_clock_of(self._connection)
 
     @property
     def blocked(self) -> str | None:

@@ -122,8 +122,7 @@ class Transports:
     def broker_clock(self) -> BrokerClock | None:
         """The cluster's time, if a transport has logged in to a node that tells it."""
         transport = self.opened or self._blocking
-        connection = transport._connection if transport else None
-        return connection._core.cluster_clock if connection else None
+        return transport.broker_clock if transport else None
 
     def alarm_note(self) -> str:
         """Return the sentence to add to a timeout's error during an alarm, if there is one."""

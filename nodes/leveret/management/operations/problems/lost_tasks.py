@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from leveret.actors import paced
 from leveret.catalog.model import Queue
-from leveret.jobs.calls.abandoned_chords import absent_chords
+from leveret.jobs.calls.abandoned_chords import absent_chords, has_failed_part
 from leveret.jobs.lookup import RPC_TIMEOUT_S
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
@@ -56,7 +56,11 @@ class LostTaskFinder:
         now_ms = self._context.services.now_ms()
         waits = await self._suspects(await self._lasting_queues(now_ms))
         chords = [wait.queue for wait in waits]
-        missing = set(await absent_chords(context, chords, counts_parked=False))
+        # The chord of a kept failed call waits for a rerun, and that call is listed already.
+        failed = {queue for queue in chords if has_failed_part(context, queue)}
+        others = [queue for queue in chords if queue not in failed]
+        missing = set(await absent_chords(context, others, counts_parked=False))
+        missing.update(await absent_chords(context, failed, counts_parked=True))
         self._missing_since_ms = {
             wait: self._missing_since_ms.get(wait, now_ms)
             async for wait in paced(waits)

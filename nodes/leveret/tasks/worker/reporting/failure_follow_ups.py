@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from leveret.client import AccessRefused
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.ids import is_generated_id
 from leveret.task_protocol.names import RESULT_STREAM
@@ -220,10 +219,10 @@ class FailurePropagator:
         queue = ChordQueue(self._transport, str(group_id))
         round_ = self._round_of(carried, str(group_id))
         if round_ is not None and spread.may_be_rerun:
-            with suppress(AccessRefused):  # without the stream of chords, it can only be aborted
-                await queue.suspend(round_, partial(report, keeps_body=True))
-                return
-        await self._transport.run_operation(lambda channel: queue.fail(channel, report, round_))
+            report = partial(report, keeps_body=True)
+            await self._transport.run_operation(lambda new: queue.suspend(new, report, round_))
+        else:
+            await self._transport.run_operation(lambda new: queue.fail(new, report, round_))
 
     def _round_of(self, carried: Mapping[str, Any], group_id: str) -> int | None:
         """Return the call number of a chord that may keep its parts after a failure.
