@@ -38,7 +38,7 @@ def test_an_operator_follows_a_message_on_the_command_line(tmp_path) -> None:
                 properties = pika.BasicProperties(message_id=f"m{number}")
                 channel.basic_publish("amq.topic", "order.paid", b'{"n": %d}' % number, properties)
 
-        assert "state: PENDING\nplace: ready\nqueue: farm\nargs: (1,)" in ctl("show_call ' 7 '")
+        assert "PENDING\nwaits_for: worker\nplace: ready\nqueue: farm" in ctl("show_call ' 7 '")
         assert "has no message and no stored result" in ctl("show_call 8", 6)
         assert "has 2 words, and the key has 3" in ctl("explain_route amq.topic order.eu.paid")
         assert "--headers must be a JSON object" in ctl("explain_route amq.topic --headers x", 2)

@@ -74,6 +74,7 @@ class Format:
     RUN_PLACES: Final = 12  # which the catalog's leader grants to workflow runs with limits
     TASK_CONSUMERS: Final = 12  # which get only the calls of one task
 
+    CALL_STATES: Final = 13  # for which all nodes must search their queues and list their workers
     TRASH: Final = 13  # which keeps dropped messages until their calls have ended
 
 

@@ -16,7 +16,7 @@ app = App("answers", broker=BROKER_URL, backend="rpc://")
 api = FastAPI()
 
 
-@app.task(bind=True, track_called=True)
+@app.task(bind=True)
 async def answer(self: Task, question: str) -> None:
     for word in question.split():
         await asyncio.sleep(0.1)  # your model goes here

@@ -18,7 +18,7 @@ BROKER_URL = os.environ.get("AMQP_URL", "amqp://guest:guest@127.0.0.1:5672/")
 app = App("exports", broker=BROKER_URL, backend="rpc://")
 
 
-@app.task(bind=True, track_called=True)
+@app.task(bind=True)
 async def export(self: Task, pages: int) -> None:
     for page in range(1, pages + 1):
         await asyncio.sleep(0.2)  # your work goes here

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from leveret.extensions.call_records import CALL_RECORDS_PROPERTY
+from leveret.extensions.call_states import CALL_STATES_PROPERTY
 from leveret.extensions.pauses import PAUSES_PROPERTY
 from leveret.extensions.revocations import REVOCATIONS_PROPERTY
 from leveret.extensions.run_states import RUN_PLACES_PROPERTY
@@ -33,6 +34,8 @@ class Capabilities:
     """Whether the broker takes a unique key in one request. It needs the newest data format."""
     call_records: bool = False
     """Whether the broker keeps the output and the log of calls. It needs that format, too."""
+    call_states: bool = False
+    """Whether all nodes can tell if a call still exists, and why it waits."""
     task_consumers: bool = False
     """Whether a consumer can ask for only one task's calls. It needs that format, too."""
     run_places: bool = False
@@ -66,6 +69,7 @@ def read_capabilities(server_properties: Mapping[str, object]) -> Capabilities:
         direct_reply_to=announced.get("direct_reply_to") is True,
         consumer_pauses=server_properties.get(PAUSES_PROPERTY) is True,
         call_records=is_leveret and server_properties.get(CALL_RECORDS_PROPERTY) is True,
+        call_states=is_leveret and server_properties.get(CALL_STATES_PROPERTY) is True,
         task_consumers=is_leveret and server_properties.get(TASK_CONSUMERS_PROPERTY) is True,
         key_records=server_properties.get(KEY_RECORDS_PROPERTY) is True,
         run_places=is_leveret and server_properties.get(RUN_PLACES_PROPERTY) is True,

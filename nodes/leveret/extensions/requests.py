@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from . import (
+    call_states,
     key_watches,
     operations,
     pauses,
@@ -23,7 +24,8 @@ from . import (
 )
 
 Request = (
-    key_watches.Watch
+    call_states.GetCallStates
+    | key_watches.Watch
     | operations.Request
     | pauses.SetPause
     | periodic_tasks.ManagePeriodicTask
@@ -34,7 +36,8 @@ Request = (
     | waiting_calls.Request
 )
 Reply = (
-    key_watches.Watching
+    call_states.CallStates
+    | key_watches.Watching
     | operations.Invoked
     | pauses.PauseSet
     | periodic_tasks.PeriodicTaskReply

@@ -17,6 +17,7 @@ import trio
 
 from leveret.actors import paced
 from leveret.catalog.model import Queue
+from leveret.extensions.call_states import CallState
 from leveret.extensions.resumption import digest_of
 from leveret.jobs.context import JobContext
 from leveret.node.operations.catalog_access import read_catalog
@@ -63,6 +64,22 @@ async def look_up(
         presences |= dict.fromkeys(found.intersection(part), "found")
         presences |= dict.fromkeys(absent, "absent")
     return presences
+
+
+async def look_up_calls(
+    context: JobContext, vhost: str, ids: Collection[str]
+) -> dict[str, CallState]:
+    """Like `absent_calls`, for up to half of `KEYS_PER_REQUEST`, but say what was found."""
+    questions = [(id_, follower_key(id_)) for id_ in ids]
+    found, absent = await _look_up_part(context, vhost, questions, counts_parked=False)
+    calls = {id_: CallState("absent" if id_ in absent else "unread") for id_ in ids}
+    calls |= {id_: CallState("found", "task") for id_, key in questions if key in found}
+    calls |= {id_: CallState("found") for id_ in ids if id_ in found}
+    if HIDES_FOLLOWERS in found:
+        others = [id_ for id_ in ids if calls[id_].presence == "unread"]
+        for id_, own in (await look_up(context, vhost, others)).items():
+            calls[id_] = CallState("unproven" if own == "absent" else own)
+    return calls
 
 
 async def absent_calls(context: JobContext, vhost: str, ids: Collection[str]) -> set[str]:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from leveret.extensions.revocations import Revoke
 
+from .call_states import serve_call_states
 from .calls.abandoned_chords import ChordCleaner
 from .limits.requests import serve_task_limits
 from .programs import serve_invocation, serve_periodic_tasks
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from leveret.broker.clients.session import Session
     from leveret.catalog.model import Queue
     from leveret.extensions import revocations, task_limits
+    from leveret.extensions.call_states import CallStates, GetCallStates
     from leveret.extensions.operations import Invoke, Invoked
     from leveret.extensions.periodic_tasks import ManagePeriodicTask, PeriodicTaskReply
     from leveret.extensions.run_states import GetRunState, RunState
@@ -62,6 +64,9 @@ class JobService:
 
     async def read_run_state(self, history: Queue, request: GetRunState) -> RunState | None:
         return await self._read_run_state(history, request)
+
+    async def serve_call_states(self, vhost: str, request: GetCallStates) -> CallStates:
+        return await serve_call_states(self._context, vhost, request)
 
     async def serve_revocations(
         self, vhost: str, request: revocations.Request

@@ -428,6 +428,8 @@ async def _run_broker(
                 stack, services, listeners, supervisor, peer_address, rpc, nursery=nursery
             )
             context.has_run_before = has_run_before
+            if has_run_before:
+                services.workers.on_restart()
             register_operations(operations, context, (OPERATIONS | JOB_OPERATIONS).values())
             operations.auditor = OperationAuditor(context).run
             services.jobs = jobs = JobService(context, operations)

@@ -154,6 +154,10 @@ class TaskRevokedError(TaskError):
     """The task was revoked, or has expired."""
 
 
+class UnknownCall(TaskError, LookupError):
+    """No queue, worker or result has a call's ID, so waiting for it would never end."""
+
+
 class ChordError(TaskError):
     """A task in the chord's header failed, so the body doesn't run."""
 

@@ -25,7 +25,7 @@ from .sending.outbox import OUTBOX_TABLE_NAME, log
 from .sending.outbox.relay import OutboxRelay
 from .sending.outbox.rows import Uncommitted, serialize_call
 from .sending.outbox.sender import OutboxSender
-from .sending.outbox.starts import Search, search_providers
+from .sending.outbox.starts import UNKNOWN_DATABASE, Search, search_providers
 from .sending.outbox.table import Row
 
 try:
@@ -415,7 +415,7 @@ class Outbox:
             return []
         if self.engine is None:
             # It may have the row. A new sender is unused, so that the wait stays short.
-            return [(OutboxSender(app, "unknown, so give the Outbox an engine"), lambda _: True)]
+            return [(OutboxSender(app, UNKNOWN_DATABASE), lambda _: True)]
         own = self._database(self.engine, self.engine.get_execution_options())
         with self._lock:
             databases = dict.fromkeys([own, *self._databases.values()])

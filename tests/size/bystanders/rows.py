@@ -14,6 +14,7 @@ from leveret.broker import stream_arguments, stream_keys
 from leveret.broker.channels.operations import consumers, owners
 from leveret.broker.settings.table import ARGUMENTS as QUEUE_ARGUMENTS
 from leveret.extensions import (
+    call_states,
     key_watches,
     operations,
     pauses,
@@ -240,6 +241,7 @@ _REQUESTS = {
     "periodic-task": _reads(_request(periodic_tasks.ManagePeriodicTask("show", "x", "x"))),
     "follow-limits": _second(_DECLARE_LIMIT, _DECLARE_LIMIT),
     "change-limit": _second(_DECLARE_LIMIT, task_limits.ChangeLimit("pause", "api", seconds=1)),
+    "call-states": _reads(_request(call_states.GetCallStates(["call"], with_reasons=True))),
     "run-state": _reads(_request(run_states.GetRunState(history_queue_name("x", "x")))),
 }
 

@@ -138,8 +138,9 @@ def test_a_large_result_is_cached_only_while_it_has_a_handle():
 
 @pytest.mark.parametrize(("count", "pause_s"), [(2500, 0), (100, 1)])
 async def test_many_results_of_other_processes_are_awaited_on_few_channels(
-    app, leveret_broker, autojump_clock, count, pause_s
+    app, leveret_broker, autojump_clock, monkeypatch, count, pause_s
 ):
+    monkeypatch.setattr("leveret.tasks.results.call_states.FIRST_PAUSE_S", 3600)  # they're unsent
     ids = [f"order-{number}" for number in range(count)]
     got = []
 

@@ -52,4 +52,4 @@ async def test_an_awaited_call_exists(add):
 
 
 def test_an_untracked_call_has_no_state(add):
-    assert not add.apply_async((1, 2), track_called=False).exists()
+    assert [] == add.apply_async((1, 2), track_called=False).history

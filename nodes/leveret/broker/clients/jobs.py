@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from leveret.broker.key_records import KeyInspector
     from leveret.catalog.model import Queue
     from leveret.extensions import revocations, task_limits
+    from leveret.extensions.call_states import CallStates, GetCallStates
     from leveret.extensions.operations import Invoke, Invoked
     from leveret.extensions.periodic_tasks import ManagePeriodicTask, PeriodicTaskReply
     from leveret.extensions.run_states import GetRunState, RunState
@@ -33,6 +34,9 @@ class Jobs(Protocol):
 
     async def read_run_state(self, history: Queue, request: GetRunState) -> RunState | None:
         """Return a run's state, or None if its history has no leader now."""
+
+    async def serve_call_states(self, vhost: str, request: GetCallStates) -> CallStates:
+        """Tell whether calls can still run, and why they wait."""
 
     async def serve_revocations(
         self, vhost: str, request: revocations.Request

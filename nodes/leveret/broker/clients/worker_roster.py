@@ -60,6 +60,7 @@ class WorkerRoster:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
+        self._unknown_until_ms = 0.0
         self._connected: dict[int, WorkerConnection] = {}
         self._departures: OrderedDict[tuple[str, str], WorkerInfo] = OrderedDict()
         """By virtual host and name, oldest first. A stop is kept too, because another node may
@@ -82,6 +83,23 @@ class WorkerRoster:
         self._departures.move_to_end((worker.vhost, worker.name))
         if len(self._departures) > DEPARTURES_MAX:
             self._departures.popitem(last=False)
+
+    def on_restart(self) -> None:
+        """Note that the workers of the node's last run may still be on their way back."""
+        self._unknown_until_ms = self._now_ms() + GRACE_S * 1000
+
+    def possible_names(self, vhost: str) -> list[str] | None:
+        """Return the workers that are connected, or are within their grace period, if known."""
+        now_ms = self._now_ms()
+        if now_ms < self._unknown_until_ms:
+            return None
+        since_ms = now_ms - GRACE_S * 1000
+        sessions = (connection.session for connection in self._connected.values())
+        return [one.client_name for one in sessions if one.vhost == vhost] + [
+            one.name
+            for one in self._departures.values()
+            if one.vhost == vhost and one.state == "lost" and (one.disconnected_ms or 0) > since_ms
+        ]
 
     def connected(self) -> list[WorkerInfo]:
         """Return the connected workers."""

@@ -9,6 +9,7 @@ from leveret.amqp.owners import OWNERS_PROPERTY
 from leveret.amqp.system_queues import SYSTEM_QUEUES_PROPERTY
 from leveret.extensions import key_watches
 from leveret.extensions.call_records import CALL_RECORDS_PROPERTY
+from leveret.extensions.call_states import CALL_STATES_PROPERTY
 from leveret.extensions.pauses import PAUSES_PROPERTY
 from leveret.extensions.resumption import RESUMABLE_PROPERTY
 from leveret.extensions.revocations import REVOCATIONS_PROPERTY
@@ -111,6 +112,7 @@ class ServerInfo:
             "stream_keys": True,
             key_watches.SERVER_PROPERTY: True,
             CALL_RECORDS_PROPERTY: self._data_format() >= Format.CALL_RECORDS,
+            CALL_STATES_PROPERTY: self._data_format() >= Format.CALL_STATES,
             KEY_RECORDS_PROPERTY: self._data_format() >= Format.KEY_RECORDS,
             RUN_PLACES_PROPERTY: self._data_format() >= Format.RUN_PLACES,
             TASK_CONSUMERS_PROPERTY: self._data_format() >= Format.TASK_CONSUMERS,

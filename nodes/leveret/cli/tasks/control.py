@@ -397,15 +397,22 @@ def result(
         found = app.AsyncResult(task_id)
         if wait:
             found.get(propagate=False)
-        is_stored = app.has_results and found.exists()
+        is_stored = app.has_results and bool(found.history)
         record = read_summary(app, task_id)
         if not is_stored and record.attempts:  # it stores no result, or none yet
             _print_record(record)
             return
-        if not found.exists():
+        if not is_stored and found.exists():
+            reason = found.waits_for
             raise OperationFailed(
-                f"nothing is known about task {task_id}: either the task is still waiting, or its "
-                "result has expired (result_expires), or it never existed. "
+                f"task {task_id} has no result yet"
+                + (f" (it waits for: {reason})" if reason else "")
+                + ". To wait for it, add --wait"
+            )
+        if not is_stored:
+            raise OperationFailed(
+                f"nothing is known about task {task_id}: either its result has expired "
+                "(result_expires) or was not stored, or it never existed. "
                 "For a workflow run, use `leveret ctl show_run WORKFLOW RUN`"
             )
         for state, at in found.history:

@@ -8,10 +8,13 @@ from typing import Final, Literal
 import msgspec
 
 from leveret.actors import paced
+from leveret.broker.queues.actions.holds import ReadHolds
 from leveret.catalog.model import Queue
+from leveret.extensions.call_states import WaitReason
 from leveret.jobs.context import JobContext
 from leveret.jobs.search import Match, Searched, covers_all_queues, search_node
 from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.leaders import run_as_leader
 from leveret.node.operations.operation import node_operation
 from leveret.node.operations.permissions import may_use_queue
 from leveret.task_protocol import states
@@ -22,6 +25,7 @@ from leveret.task_protocol.outcomes import retry_count
 from leveret.task_protocol.result_reader import Report
 
 from .failure_records import FailedCall, read_failure
+from .wait_reasons import is_limit_paused, wait_reason
 
 SEARCH_TIMEOUT_S: Final = 1.0
 RPC_TIMEOUT_S: Final = 2.0
@@ -53,6 +57,8 @@ class CallMessage(msgspec.Struct, kw_only=True):
     history_queue: str = ""
     """Set if the call is a step of a run."""
     failure: FailedCall | None = None
+    waits_for: WaitReason | None = None
+    is_limit_paused: bool = False
 
     @property
     def is_live(self) -> bool:
@@ -83,8 +89,9 @@ def current_state(reported: str, message: CallMessage | None, *, is_running: boo
 
     is_running: whether a worker has just said that it runs the call.
     """
-    if message is None or not message.is_live:
-        return reported
+    if message is None or not message.is_live:  # it may have been acknowledged early
+        has_started = is_running and reported in _NOT_RUNNING - states.READY_STATES
+        return states.STARTED if has_started else reported
     is_rerun = reported == states.FAILURE and message.is_sent_again
     if reported in states.READY_STATES and not is_rerun:
         return reported
@@ -100,7 +107,7 @@ async def find_messages(
 ) -> FoundMessages:
     """Search the task queues that the user may read.
 
-    details: also search the failed calls, and read the arguments.
+    details: also search the failed calls, and read the arguments and why each call waits.
     """
     found = FoundMessages(is_complete=True)
     if not ids:
@@ -135,11 +142,18 @@ async def find_local_messages(
         if queue.exclusive:  # Only its own connection may read it.
             return
         is_kept = context.services.system_queues.get(queue.uid) == "failed"
+        holds = {}
+        if details and matches:
+            sequences = [match.message.sequence for match in matches]
+            holds = await run_as_leader(context, queue.uid, ReadHolds(sequences))
         for match in matches:
             if match.call.id not in match.keys:
                 continue
             if message := _describe(match, queue, is_kept=is_kept, details=details):
                 found.messages.append(message)
+                if details:
+                    message.waits_for = wait_reason(match, holds.get(message.sequence))
+                    message.is_limit_paused = is_limit_paused(context, vhost, match.call)
             else:
                 leaving.append(match)
 

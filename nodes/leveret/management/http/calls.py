@@ -15,16 +15,18 @@ from .task_watches import TaskWatches
 async def show_call(call: ApiCall, vhost: str, id: str) -> JsonObject:  # noqa: A002 - as in the path
     """Show a call: its task, arguments, state and attempts, and the `place` of its message.
 
-    `state` is null if nothing is known about the call.
+    `state` is null if nothing is known about the call. `waits_for` says why it doesn't run yet.
     """
     id_ = id.strip()
     stored = await call.invoke(read_call, vhost=vhost, id=id_)
     seen = None
-    running_worker = None
     with suppress(HttpError):  # with too many watches, only the workers' own view is missing
         watch = await call.app_state(TaskWatches).get_watch(call, vhost)
-        running_worker = watch.running_workers.get(id_)
-        may_have_message = stored.message is not None or not stored.is_complete
-        if may_have_message or not watch.has_left_worker(id_):
+        if (
+            stored.message
+            or stored.live
+            or not stored.is_complete
+            or not watch.has_left_worker(id_)
+        ):
             seen = watch.state.tasks.get(id_)
-    return describe_call(id_, stored, seen, running_worker=running_worker)
+    return describe_call(id_, stored, seen)

@@ -28,10 +28,18 @@ const BADGE_KINDS = {
 };
 const PLACES = {
   worker: "in a worker",
-  ready: "waiting for a worker",
+  ready: "in its queue",
   delayed: "delayed",
   failed: "kept among the failed calls",
   "dead letter": "a dead letter",
+};
+const WAIT_REASONS = {
+  worker: "a worker",
+  time: "its time",
+  limit: "a limit",
+  key: "another call with its key",
+  pause: "the end of a pause",
+  task: "an earlier task",
 };
 
 export const formatRuntime = (seconds) =>
@@ -75,6 +83,7 @@ export function CallFacts({ vhost, call }) {
   const entries = [
     ["ID", html`<${CallLink} vhost=${vhost} id=${call.id} />`],
     ["Labels", showLabels(call.labels)],
+    ["Waits for", WAIT_REASONS[call.waits_for]],
     ["Message", PLACES[call.place]],
     [
       "Queue",

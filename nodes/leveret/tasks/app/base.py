@@ -49,6 +49,7 @@ from leveret.tasks.execution.lifespan import Hook, Lifespan
 from leveret.tasks.results.handles import AsyncResult, GroupResult, ResultSet
 from leveret.tasks.sending.destinations import destination_for
 from leveret.tasks.sending.limit_changes import change_limit, change_limit_async
+from leveret.tasks.sending.outbox.starts import outbox_search
 from leveret.tasks.sending.pipeline import Pipeline
 from leveret.tasks.sending.sender import Sender
 from leveret.tasks.sending.signature import Signature, register_stamper, signature
@@ -205,6 +206,7 @@ class App(Endpoint, Generic[TaskClass_co]):  # noqa: UP046 - shared defaults
         conf = Configuration(lambda: self.on_configure.send(self), self._send_after_configure)
         super().__init__(main, conf)
         self._sender = Sender(self)
+        self._results.finder.outbox_search = partial(outbox_search, self)
         self._results.find_destination = partial(destination_for, self)
         self.AsyncResult: type[AsyncResult[Any]] = self.subclass_with_self(AsyncResult)
         """The class of the app's result objects. `app.AsyncResult(id)` is the result of a task."""

@@ -207,7 +207,10 @@ class DynamicSchedule:
 
     def run_now(self, name: str) -> AsyncResult[Any]:
         """Have the running scheduler send one call of a periodic task, even if it is paused."""
-        return AsyncResult(self._request("run", name, id_=new_id())["id"], app=self._app)
+        id_ = self._request("run", name, id_=new_id())["id"]
+        result: AsyncResult[Any] = AsyncResult(id_, app=self._app)
+        self._app._results.cache.expect([id_])  # no queue has the call until the scheduler acts
+        return result
 
     def reset(self, name: str) -> None:
         """Undo `set` and `remove`, so that a periodic task follows its definition in the code."""

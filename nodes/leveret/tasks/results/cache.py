@@ -53,11 +53,13 @@ Listener = Callable[[dict[str, Any]], object]
 class ResultPin:
     """A token that keeps a task's result in the cache while any `AsyncResult` references it."""
 
-    __slots__ = ("__weakref__", "complete_since", "has_large_result")
+    __slots__ = ("__weakref__", "complete_since", "has_large_result", "is_expected")
 
     complete_since: object
     """The cache's `_last_gap` if no state of the task has been missed since, or else None."""
     has_large_result: bool
+    is_expected: bool
+    """Whether this program may have yet to send the call, so the broker needn't know it."""
 
 
 def discarded_error(task_id: str) -> BackendGetMetaError:
@@ -188,8 +190,31 @@ class ResultCache:
             self._pins[task_id] = token = ResultPin()
             is_newer = number_of(task_id) > self._newest_evicted
             token.complete_since = self._last_gap if is_newer else None
-            token.has_large_result = False
+            token.has_large_result = token.is_expected = False
         return token
+
+    def expect(self, task_ids: Iterable[str]) -> list[ResultPin]:
+        """Note that these calls may be sent later, for as long as anything pins them."""
+        tokens = list(map(self.pin, task_ids))
+        for token in tokens:
+            token.is_expected = True
+        return tokens
+
+    def is_expected(self, task_id: str) -> bool:
+        """Return whether `expect` still applies to a call."""
+        token = self._pins.get(task_id)
+        return token is not None and token.is_expected
+
+    def stop_expecting(self, task_id: str) -> None:
+        """Undo `expect`, because the broker has had the call."""
+        if (token := self._pins.get(task_id)) is not None:
+            token.is_expected = False
+
+    @property
+    def newest_id(self) -> str | None:
+        """The task whose state has changed last."""
+        with self._lock:
+            return next(reversed(self._metas), None)
 
     def keep_while_pinned(self, task_id: str) -> bool:
         """Prepare for a large state, which is cached only while the task is pinned.
@@ -415,6 +440,7 @@ class ResultCache:
                 self._evict(task_id)
                 if (token := self._pins.get(task_id)) is not None:
                     token.complete_since = None
+                    token.is_expected = False
 
 
 def _notify_listener(listener: Listener, meta: TaskMeta) -> None:

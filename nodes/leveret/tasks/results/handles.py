@@ -29,12 +29,12 @@ from leveret.tasks.exceptions import (
 from leveret.tasks.protocol.deadlines import BrokerTimeout, Deadline
 from leveret.tasks.protocol.tagged import as_sent
 from leveret.tasks.results.joint_requests import BATCH_MAX, growing_batches
-from leveret.tasks.support.async_bridge import await_future
 from leveret.tasks.support.current import current_app
 from leveret.tasks.support.unused_keywords import check_unused
 
 from .base import ResultBase, control_options
 from .cache import decoded_result, discarded_error
+from .call_states import Wait
 from .join_guard import (  # noqa: F401 - where Celery has it
     allow_join_result,
     check_join_allowed,
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
     from datetime import datetime
 
+    from leveret.extensions.call_states import WaitReason
     from leveret.task_protocol.entries import EntryBatch
     from leveret.tasks import App
     from leveret.tasks.config.configuration import Configuration
@@ -134,11 +135,40 @@ class AsyncResult[T](ResultBase):
         return {**meta.to_wire(), "result": decoded_result(meta), "date_done": meta.date_done}
 
     def exists(self) -> bool:
-        """Return whether a state is stored for the task.
+        """Return whether the call waits, runs or has a stored state.
 
-        A waiting task has a state only if `task_track_called` is on.
+        Raises:
+            OperationalError: the broker can't tell now.
         """
-        return bool(self._meta.history)
+        if self._meta.history:
+            return True
+        finder = self.app._results.finder
+        # The order is that in which a call moves on, so it can't slip through.
+        if (is_in_outbox := finder.outbox_search(self.id)) is not None and is_in_outbox():
+            return True
+        if (found := finder.ask(self.id, self.app.conf.task_publish_timeout)) is None:
+            return False
+        return found.presence == "found" or bool(self.app._results.read_reports(self.id))
+
+    @property
+    def waits_for(self) -> WaitReason | None:
+        """Why the call doesn't run yet, or None if it runs, has ended or is unknown.
+
+        The reasons are "worker", "time", "limit", "key", "pause", and "task" for an earlier one.
+        Unlike `state`, this makes the broker search its queues.
+
+        Raises:
+            ImproperlyConfigured: the broker isn't Leveret 3, or not all of its nodes are.
+        """
+        if self.ready():
+            return None
+        timeout_s = self.app.conf.task_publish_timeout
+        found = self.app._results.finder.ask(self.id, timeout_s, with_reason=True)
+        if found is None:
+            raise ImproperlyConfigured(
+                "waits_for needs a result backend, and a broker whose nodes all run Leveret 3"
+            )
+        return found.waits_for
 
     @property
     def state(self) -> str:
@@ -217,6 +247,7 @@ class AsyncResult[T](ResultBase):
 
         Raises:
             TimeoutError: the result didn't arrive in time.
+            UnknownCall: no queue, worker or result has this ID.
             BackendGetMetaError: the result was forgotten, and the broker doesn't store results.
             RuntimeError: you called this inside a task.
         """
@@ -265,11 +296,12 @@ class AsyncResult[T](ResultBase):
                 and self.app._results.reply_to() != RESULT_STREAM
             ):
                 raise discarded_error(self.id)
+            wait = self._start_wait()
             while on_interval is not None and not future.done() and deadline.wait_s:
                 with suppress(builtins.TimeoutError):
-                    future.result(min(interval or DEFAULT_INTERVAL_S, deadline.wait_s))
+                    wait.result(future, min(interval or DEFAULT_INTERVAL_S, deadline.wait_s))
                 on_interval()
-            return future.result(deadline.remaining_s)
+            return wait.result(future, deadline.remaining_s)
         except BrokerTimeout:
             raise
         except builtins.TimeoutError:
@@ -279,6 +311,10 @@ class AsyncResult[T](ResultBase):
             self.app._results.cache.cancel_wait(self.id, future)
             if stop_watching is not None:
                 stop_watching()
+
+    def _start_wait(self) -> Wait:
+        # A workflow's handles also wait for its answers, and notice a missing run themselves.
+        return Wait(None if self._keeps_tags else self.app._results.finder, self.id)
 
     def _describe_timeout(self, timeout: float | None) -> str:
         return (
@@ -303,7 +339,7 @@ class AsyncResult[T](ResultBase):
                 if (own_meta := finishing_task_meta(self.id)) is not None:
                     return self._value_or_raise(own_meta, propagate=True)
                 stop_watching = self.app._results.watch(self.id)
-            meta = await await_future(future)
+            meta = await self._start_wait().result_async(future)
         finally:
             replies.cancel_wait(self.id, future)
             if stop_watching is not None:
@@ -324,7 +360,9 @@ class AsyncResult[T](ResultBase):
             raise ImproperlyConfigured(
                 f"cannot follow task {self.id}, because it reports no end. Turn off ignore_result"
             )
-        source = finishing_task_meta(self.id) or Subscription(self.app, self.id, is_task=True)
+        source = finishing_task_meta(self.id) or Subscription(
+            self.app, self.id, is_task=True, wait=self._start_wait()
+        )
         return Updates(
             source, self._to_update, timeout, f"task {self.id}", self.app._transports.alarm_note
         )
@@ -841,6 +879,10 @@ class EagerResult(AsyncResult[T]):
     @property
     def history(self) -> list[tuple[str, datetime]]:
         return self._stored_meta.history
+
+    def exists(self) -> bool:
+        """Return True, because the task has run."""
+        return True
 
     def get(  # type: ignore[override]  # there is nothing to wait for
         self,

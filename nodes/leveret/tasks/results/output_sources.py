@@ -24,8 +24,8 @@ from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.deadlines import REQUESTS_MIN_S, Deadline, is_outage
-from leveret.tasks.support.async_bridge import await_future
 
+from .call_states import Wait
 from .output import End, unstored_failure
 from .output_order import OutputOrder, Placed
 from .output_watch import LAST_MESSAGES, CallState, WatchedKey
@@ -59,6 +59,7 @@ class RecordSource:
         self._is_behind = False
         self._end: End | None = None
         self._silence_s = threading.TIMEOUT_MAX
+        self._wait = Wait()
 
     # For subclasses
 
@@ -112,7 +113,7 @@ class RecordSource:
         taken = self._take(blocks=True)
         if isinstance(taken, Future):
             try:
-                taken.result(min(timeout_s, self._silence_s))
+                self._wait.result(taken, min(timeout_s, self._silence_s))
             except builtins.TimeoutError:
                 self._on_silence()
         elif taken is not None:
@@ -128,7 +129,7 @@ class RecordSource:
         loop = current_loop()
         if isinstance(taken, Future):
             with loop.cancel_scope(loop.now() + min(timeout_s, self._silence_s)):
-                await await_future(taken)
+                await self._wait.result_async(taken)
                 return None
             self._on_silence()
         elif taken is not None:
@@ -228,6 +229,7 @@ class CallOutput(RecordSource):
     ) -> None:
         super().__init__(app, task_id, after)
         self._to_end = to_end
+        self._wait = Wait(app._results.finder, task_id)
         # An outbox may hold a later call with this ID, which the broker doesn't know yet.
         self._call_number = app._results.cache.meta(task_id).call_number
         self._call_offset = 0

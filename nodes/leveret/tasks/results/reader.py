@@ -56,6 +56,7 @@ from leveret.tasks.support.async_bridge import await_future, run_in_thread, subm
 from leveret.tasks.support.lru_cache import LRUCache
 
 from .cache import SMALL_RESULT_BYTES_MAX, ResultCache, state_message, unreadable_end
+from .call_states import CallFinder
 from .direct_reply import result_store_wait_s
 from .end_refresh import EndRefresher
 from .queue import DELETE_HEADER, ResultQueue, choose_result_queue
@@ -108,6 +109,7 @@ class Results:
 
     def __init__(self, app: AppSettings, transports: Transports) -> None:
         self.cache = ResultCache()
+        self.finder = CallFinder(self, transports)
         self.eager_outputs = LRUCache(EAGER_OUTPUTS_MAX)
         """By ID, the batches of the latest calls that have run in this process and emitted."""
         self.find_destination: Callable[[], StateDestination] = StateDestination

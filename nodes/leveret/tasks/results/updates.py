@@ -22,8 +22,9 @@ from leveret.tasks.exceptions import (
     TimeoutError,  # noqa: A004 - Celery's name
 )
 from leveret.tasks.protocol.deadlines import RETRY_DELAY_S, BrokerTimeout, Deadline, is_outage
-from leveret.tasks.support.async_bridge import await_future, start_in_thread
+from leveret.tasks.support.async_bridge import start_in_thread
 
+from .call_states import Wait
 from .state_listeners import FollowedTask
 
 if TYPE_CHECKING:
@@ -96,7 +97,10 @@ class Subscription:
     is_task: the key is a task's ID, so the cache has all its states if this process has called it.
     """
 
-    def __init__(self, app: Endpoint, key: str, *, is_task: bool = False) -> None:
+    def __init__(
+        self, app: Endpoint, key: str, *, is_task: bool = False, wait: Wait | None = None
+    ) -> None:
+        self._wait = wait or Wait()
         self._app = app
         self._key = key
         self._is_task = is_task
@@ -117,7 +121,7 @@ class Subscription:
                     return None
                 continue
             try:
-                taken.result(deadline.remaining_s)
+                self._wait.result(taken, deadline.remaining_s)
             except builtins.TimeoutError:
                 return None
 
@@ -141,7 +145,7 @@ class Subscription:
                         await self._app._results.poll_async(self._key) if self._is_task else None
                     )
                 else:
-                    await await_future(taken)
+                    await self._wait.result_async(taken)
         return None
 
     @property

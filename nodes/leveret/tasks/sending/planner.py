@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
+from weakref import finalize
 
 from leveret.amqp.system_queues import system_mark
 from leveret.task_protocol import clock
@@ -84,7 +85,11 @@ def freeze(task: Signature, app: App, reply_to: str | None) -> AnyResult | None:
 
     Return None if the signature has no tasks.
     """
-    return run_to_end(freeze_incrementally(task, app, reply_to))
+    result = run_to_end(freeze_incrementally(task, app, reply_to))
+    if result is not None and reply_to is None:  # it may be sent at any later time
+        pins = app._results.cache.expect(result._ids_with_parents())
+        finalize(task, pins.clear).atexit = False
+    return result
 
 
 def freeze_incrementally(

@@ -322,9 +322,11 @@ class BlockingTransport(Transport):
         finally:
             answer.cancel()
 
-    def start_operation(self, operation: Operation[None], *, must_finish: bool = False) -> None:
+    def start_operation(
+        self, operation: Operation[None], *, must_finish: bool = False
+    ) -> Future[None]:
         del must_finish
-        _start_thread(partial(self.run_operation, operation))
+        return _start_thread(partial(self.run_operation, operation))
 
     def _run_on_channel[T](self, operation: Operation[T], *, is_reusable: bool) -> T:
         """Lend an open channel. A failure closes it, which cancels its consumers."""

@@ -56,7 +56,9 @@ class Transport(Protocol):
     async def run_check_async[T](self, operation: Operation[T]) -> T:
         """Run an operation that any number of waiting callers repeat, and may give up."""
 
-    def start_operation(self, operation: Operation[None], *, must_finish: bool = False) -> None:
+    def start_operation(
+        self, operation: Operation[None], *, must_finish: bool = False
+    ) -> Future[None]:
         """Start an operation that nobody waits for. With `must_finish`, `open` waits at its end."""
 
     def run_deletion(self, operation: Operation[None]) -> None:

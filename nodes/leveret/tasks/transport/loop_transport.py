@@ -171,8 +171,10 @@ class LoopTransport(Transport):
 
     run_check_async = run_operation_async
 
-    def start_operation(self, operation: Operation[None], *, must_finish: bool = False) -> None:
-        self.background.submit(partial(self._run, operation), must_finish=must_finish)
+    def start_operation(
+        self, operation: Operation[None], *, must_finish: bool = False
+    ) -> Future[None]:
+        return self.background.submit(partial(self._run, operation), must_finish=must_finish)
 
     def run_deletion(self, operation: Operation[None]) -> None:
         async def run() -> None:

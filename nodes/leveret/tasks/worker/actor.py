@@ -222,6 +222,7 @@ class WorkerActor(Actor[WorkerMessage]):
             has_finished=ending.has_finished,
             is_retried_in_place=ending.is_retried_in_place,
         )
+        self._worker.sought_calls.on_finished(attempt)
         self._attempts.remove(attempt)
         attempt.on_end_stored()
         if attempt.ended is not None:

@@ -21,11 +21,13 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 from uuid import UUID
 
+import msgspec
 import trio
 
 from leveret.amqp.system_queues import system_mark
 from leveret.client import Channel, Message, lowlevel
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
+from leveret.task_protocol.held_calls import FOR_NODE
 from leveret.task_protocol.ids import id_text, new_id
 from leveret.task_protocol.revocations import STORED, revocation_time
 from leveret.tasks.control import accepted, stamps_of
@@ -221,7 +223,8 @@ async def _handle_request(
     if reply_to and reply is not NO_REPLY:
         # Values that JSON doesn't support are sent as their `repr`.
         plain = json.loads(json.dumps({worker.hostname: reply}, default=repr))
-        encoded = serialization.encode(plain, conf.task_serializer)
+        is_for_node = FOR_NODE in (request.get("arguments") or ())
+        encoded = serialization.encode(plain, "json" if is_for_node else conf.task_serializer)
         headers = {"ticket": request.get("ticket"), "clock": worker.events.clock.forward()}
         await channel.publish(
             encoded.body,
@@ -268,7 +271,10 @@ def scheduled(worker: WorkerState, _arguments: dict[str, Any]) -> object:
 @remote_command
 def query_task(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Show the state of the tasks with these IDs."""
-    found = {id_: worker.registry.find(id_) for id_ in _as_id_list(arguments.get("ids"))}
+    ids = _as_id_list(arguments.get("ids"))
+    if arguments.get(FOR_NODE):
+        return msgspec.to_builtins(worker.sought_calls.answer(ids, worker.registry))
+    found = {id_: worker.registry.find(id_) for id_ in ids}
     return {
         id_: ["reserved" if one.claim.started_at is None else "active", one.describe()]
         for id_, one in found.items()

@@ -25,6 +25,7 @@ from .attempts.decisions import RequeueMessage
 from .attempts.limit_waits import LimitWaits
 from .attempts.mailbox import ShutDown, WorkerMailbox, WorkerMessage
 from .attempts.request_tracker import RequestTracker
+from .attempts.sought_calls import SoughtCalls
 from .attempts.unsent_bytes import UnsentBytes
 from .conditions.limit_view import LimitView
 from .intake.held_messages import HeldMessages
@@ -70,6 +71,7 @@ class WorkerState:
         self.queues = queues
         self.concurrency = concurrency
         self.registry = RequestTracker()
+        self.sought_calls = SoughtCalls()
         self.pid = pid
         self.events = EventSender(
             hostname,

@@ -13,12 +13,22 @@ from leveret.extensions import (
     task_limits,
     waiting_calls,
 )
+from leveret.extensions.call_states import GetCallStates
 from leveret.extensions.key_watches import Watch
 from leveret.extensions.pauses import SetPause
 from leveret.extensions.periodic_tasks import ManagePeriodicTask
 from leveret.extensions.run_states import GetRunState
 
-from . import invocations, key_watches, pauses, periodic_tasks, revoked_calls, run_states, sessions
+from . import (
+    call_states,
+    invocations,
+    key_watches,
+    pauses,
+    periodic_tasks,
+    revoked_calls,
+    run_states,
+    sessions,
+)
 from . import task_limits as task_limit_requests
 from . import waiting_calls as waiting_call_requests
 
@@ -31,6 +41,7 @@ if TYPE_CHECKING:
     Handler = Callable[[ChannelState, Any], Awaitable[Callable[[], requests.Reply]]]
 
 _HANDLERS: Final[dict[type | UnionType, Handler]] = {
+    GetCallStates: call_states.handle_request,
     GetRunState: run_states.handle_request,
     ManagePeriodicTask: periodic_tasks.handle_request,
     SetPause: pauses.handle_request,

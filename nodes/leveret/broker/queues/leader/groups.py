@@ -260,6 +260,10 @@ class GroupScheduler:
         is_retry = sequence in self._messages.state.requeue_counts
         return group.limit == 1 and (is_retry or sequence in self._first_in_group)
 
+    def group_of(self, sequence: int) -> MessageGroup | None:
+        """Return a message's group, if its header has been read."""
+        return self._group_of.get(sequence)
+
     def is_ordered(self, sequence: int) -> bool:
         """Return whether a message's group delivers one message at a time."""
         group = self._group_of.get(sequence)

@@ -10,6 +10,8 @@ import msgspec
 
 from leveret.amqp.delivery import Record
 from leveret.broker.stream_keys import DELETE_HEADER, KEY_ARGUMENT, KEY_BYTES_MAX
+from leveret.extensions.call_states import CallState
+from leveret.jobs.call_states import read_call_states
 from leveret.jobs.calls.batches import Cursor
 from leveret.jobs.calls.places import CallMessage, current_state, find_messages
 from leveret.jobs.calls.records import find_result_reader, summarize_record
@@ -31,12 +33,13 @@ from leveret.task_protocol.labels import Labels, format_labels, labels_in
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.record_summary import RecordSummary, describe_record
 from leveret.task_protocol.result_reader import Report, ResultReader
+from leveret.transport.formats import Format
 
 SUBJECT: Final = "Messages"
 ATTEMPTS_MAX: Final = 50
 INCOMPLETE: Final = "Some queues haven't been searched; try again"
 _PRINTED_FIELDS: Final = (
-    *("id", "name", "state", "place", "queue", "worker", "args", "kwargs", "retries"),
+    *("id", "name", "state", "waits_for", "place", "queue", "worker", "args", "kwargs", "retries"),
     *("workflow", "run", "result", "exception"),
 )
 _ATTEMPT_ENDS: Final = states.READY_STATES | {states.RETRY, states.SNOOZED}
@@ -63,6 +66,8 @@ class StoredCall(msgspec.Struct, kw_only=True):
     """The broker's stored facts about a call."""
 
     message: CallMessage | None
+    live: CallState | None = None
+    """Set if a queue or a worker can still run it."""
     reported: Task | None
     """Its stored state."""
     attempts: list[JsonObject]
@@ -78,8 +83,8 @@ class StoredCall(msgspec.Struct, kw_only=True):
 
     @property
     def is_found(self) -> bool:
-        """Whether the call has a message, a stored state or a record."""
-        return self.message is not None or self.reported is not None or bool(self.record.attempts)
+        """Whether the call can still run, or has a message, a stored state or a record."""
+        return any((self.live, self.message, self.reported, self.record.attempts))
 
 
 @operation(access=VHOST_CONTENTS_ACCESS)
@@ -98,9 +103,16 @@ async def read_call(context: NodeContext, vhost: str, id: str) -> StoredCall:  #
     earlier = [one for one in found.messages if one.precedes(call_number)]
     found.messages = [one for one in found.messages if not one.precedes(call_number)]
     message = found.by_id().get(id)
+    live = None
+    is_open = stored.reported is None or not stored.reported.ready
+    if message.is_live if message else is_open and await _may_ask_anywhere(context, vhost):
+        state = (await read_call_states(context, vhost, [id], [message] if message else []))[id]
+        live = state if state.presence == "found" else None
+        found.is_complete &= state.presence != "unread"
     may_call = await may_use(context, vhost, "exchange", "amq.default", "write")
     return StoredCall(
         message=message,
+        live=live,
         reported=stored.reported,
         attempts=_list_attempts(id, stored.ends, record),
         record=record,
@@ -111,6 +123,12 @@ async def read_call(context: NodeContext, vhost: str, id: str) -> StoredCall:  #
         may_call=may_call,
         may_rerun=bool(message and await may_use_queue(context, vhost, message.queue, "write")),
     )
+
+
+async def _may_ask_anywhere(context: NodeContext, vhost: str) -> bool:
+    """Return whether the user may learn of a call without its message, as `AsyncResult` can."""
+    is_supported = context.catalog.model.format >= Format.CALL_STATES
+    return is_supported and await may_use_queue(context, vhost, RESULT_STREAM, "read")
 
 
 async def _read_states(context: NodeContext, vhost: str, id_: str) -> _States:
@@ -170,11 +188,10 @@ def _list_attempts(
     return [by_offset[offset] for offset in sorted(by_offset)]
 
 
-def describe_call(
-    id_: str, stored: StoredCall, seen: Task | None = None, *, running_worker: str | None = None
-) -> JsonObject:
-    """Join the stored facts about a call with what its worker has said, if that is `seen`."""
+def describe_call(id_: str, stored: StoredCall, seen: Task | None = None) -> JsonObject:
+    """Join the stored facts about a call with its worker's events, if those are `seen`."""
     message = stored.message
+    running_worker = stored.live and stored.live.running_worker
     is_running = running_worker is not None
     if stored.is_reused:  # workers name only the ID, so `seen` may be a mix of several calls
         seen = None
@@ -189,7 +206,7 @@ def describe_call(
         reply[name] = reply[name] or getattr(seen, name, None)
     if message is not None:
         reply |= _message_json(message, state)
-    elif stored.reported is None and seen is None:
+    elif stored.reported is None and seen is None and stored.live is None:
         reply["state"] = None
     may_run_again = stored.may_rerun if reply.get("place") == "failed" else stored.may_call
     # After an incomplete search, the call may be waiting in a queue that wasn't reached.
@@ -197,6 +214,7 @@ def describe_call(
     return {
         **dict.fromkeys(("queue", "place", "due_ms", "workflow", "run", "rerun_cursor")),
         **reply,
+        "waits_for": None if reply["is_over"] else stored.live and stored.live.waits_for,
         "labels": stored.labels,
         "record": msgspec.to_builtins(stored.record),
         "attempts": stored.attempts[-ATTEMPTS_MAX:],

@@ -151,7 +151,7 @@ class Database:
 
     def hurry_row(self, text: str) -> bool:
         """Have the row with `text` sent first. Return whether there is one."""
-        query = self.oldest_row().where(self.definition.c.call.contains(text))
+        query = self.oldest_row().where(self.definition.c.call.contains(text, autoescape=True))
         with self.connect() as connection:
             if not inspect(connection).has_table(self.definition.name, self.schema):
                 return False

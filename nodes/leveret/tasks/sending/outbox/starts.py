@@ -1,4 +1,4 @@
-"""Waits for a run whose start has committed, but is still in an outbox.
+"""Finds the calls and the starts of runs that have committed, but are still in an outbox.
 
 A row is deleted only after the broker has confirmed it. So once no row has the start, the broker
 knows the run, or nobody has started it. Only the outbox's sender sends the row.
@@ -6,6 +6,7 @@ knows the run, or nobody has started it. Only the outbox's sender sends the row.
 
 from __future__ import annotations
 
+import json
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -38,6 +39,7 @@ UNUSED_WAIT_S: Final = 1.5
 """How long to wait for a database that this process hasn't used. The shortest deadline is 2 s."""
 FIRST_PAUSE_S: Final = 0.01
 PAUSE_MAX_S: Final = 0.25
+UNKNOWN_DATABASE: Final = "unknown, so give the Outbox an engine"
 
 
 type Search = tuple[OutboxSender, Callable[[str], bool]]
@@ -47,11 +49,31 @@ search_providers: Final[WeakSet[Callable[[Any], list[Search]]]] = WeakSet()
 """For each outbox of this process, a function that returns its searches for an app."""
 
 
-def _find(sender: OutboxSender, find: Callable[[str], bool], run: str, deadline: Deadline) -> bool:
+def _searches_of(app: App) -> list[Search]:
+    return [search for provide in list(search_providers) for search in provide(app)]
+
+
+def outbox_search(app: App, task_id: str) -> Callable[[], bool] | None:
+    """Return a test of whether a pending row has this ID, or None if the app has no outbox.
+
+    Any row has the ID "", and a database without an engine may have some row.
+    """
+    searches = _searches_of(app)
+    if task_id:
+        searches = [(one, find) for one, find in searches if one.database != UNKNOWN_DATABASE]
+    if not searches:
+        return None
+    marker = task_id and json.dumps(task_id)
+    return lambda: _is_pending(app, searches, marker, Deadline(UNUSED_WAIT_S))
+
+
+def _find(
+    sender: OutboxSender, find: Callable[[str], bool], marker: str, deadline: Deadline
+) -> bool:
     if not sender.search_slots.acquire(timeout=deadline.remaining_s):
         raise TimeoutError
     try:
-        is_pending = find(start_marker(run))
+        is_pending = find(marker)
     finally:
         sender.search_slots.release()
     if is_pending:  # another process may hold the row for longer than an unused database gets
@@ -105,7 +127,7 @@ class PendingStart:
             await current_loop().sleep(pause_s)
 
     def _searches(self) -> list[Search]:
-        return [search for provide in list(search_providers) for search in provide(self._app)]
+        return _searches_of(self._app)
 
     async def _has_arrived(self, channel: OperationChannel) -> bool:
         with suppress(NotFound, AccessRefused):
@@ -121,7 +143,9 @@ class PendingStart:
         for_unused = Deadline(UNUSED_WAIT_S)
         while True:
             try:
-                if not self._is_pending(for_unused):
+                if not _is_pending(
+                    self._app, self._searches(), start_marker(self._run), for_unused
+                ):
                     return
             except OperationalError:
                 yield FIRST_PAUSE_S  # the start may have reached the broker during the search
@@ -135,34 +159,35 @@ class PendingStart:
                 )
             yield min(max(waited_s, FIRST_PAUSE_S), PAUSE_MAX_S)
 
-    def _is_pending(self, for_unused: Deadline) -> bool:
-        """Search each database in a new thread, whose connection sees just what has committed."""
-        for_used = Deadline(self._app.conf.task_publish_timeout)
-        answers: dict[Future[Outcome[bool]], tuple[OutboxSender, Deadline]] = {}
-        problems: list[tuple[OutboxSender, Exception]] = []
-        for sender, find in self._searches():
-            deadline = for_used if sender.is_used else for_unused
-            if deadline.wait_s:
-                answer = _in_thread(partial(_find, sender, find, self._run, deadline))
-                answers[answer] = sender, deadline
-            else:
-                problems.append((sender, TimeoutError()))
-        with suppress(TimeoutError):
-            for answer in as_completed(answers, for_unused.wait_s):
-                found = answer.result()
-                if isinstance(found, Value) and found.value:
-                    return True
-        for answer, (sender, deadline) in answers.items():
-            try:
-                if answer.result(deadline.remaining_s).unwrap():
-                    return True
-            except Exception as error:  # noqa: BLE001 - another database may have the start
-                problems.append((sender, error))
-        if problems:
-            sender, problem = problems[0]
-            raise OperationalError(
-                "the broker doesn't know this run, but it may still start, because the outbox "
-                f"can't be searched: {str(problem) or 'no answer in time'}. Try again later. "
-                f"Database: {sender.database}"
-            ) from problem
-        return False
+
+def _is_pending(app: App, searches: list[Search], marker: str, for_unused: Deadline) -> bool:
+    """Search each database in a new thread, whose connection sees just what has committed."""
+    for_used = Deadline(app.conf.task_publish_timeout)
+    answers: dict[Future[Outcome[bool]], tuple[OutboxSender, Deadline]] = {}
+    problems: list[tuple[OutboxSender, Exception]] = []
+    for sender, find in searches:
+        deadline = for_used if sender.is_used else for_unused
+        if deadline.wait_s:
+            answer = _in_thread(partial(_find, sender, find, marker, deadline))
+            answers[answer] = sender, deadline
+        else:
+            problems.append((sender, TimeoutError()))
+    with suppress(TimeoutError):
+        for answer in as_completed(answers, for_unused.wait_s):
+            found = answer.result()
+            if isinstance(found, Value) and found.value:
+                return True
+    for answer, (sender, deadline) in answers.items():
+        try:
+            if answer.result(deadline.remaining_s).unwrap():
+                return True
+        except Exception as error:  # noqa: BLE001 - another database may have the start
+            problems.append((sender, error))
+    if problems:
+        sender, problem = problems[0]
+        raise OperationalError(
+            "the broker doesn't know this ID, but it may still start, because the outbox "
+            f"can't be searched: {str(problem) or 'no answer in time'}. Try again later. "
+            f"Database: {sender.database}"
+        ) from problem
+    return False

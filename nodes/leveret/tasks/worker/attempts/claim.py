@@ -24,8 +24,10 @@ class Resource(Enum):
     """The waits during which an attempt may still be given back to the broker."""
 
     ETA = auto()
+    KEY = auto()
+    """Its unique key."""
     ITS_TURN = auto()
-    """The task waits for its unique key, its rate limit or a permit."""
+    """The task waits for its rate limit or a permit."""
     SLOT = auto()
     POOL = auto()
     """A thread, a greenlet or a child process."""

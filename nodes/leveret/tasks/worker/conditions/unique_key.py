@@ -48,6 +48,7 @@ from leveret.tasks.transport.unique_keys import (
 )
 from leveret.tasks.worker.attempts.attempt import Attempt, ReceivedCall
 from leveret.tasks.worker.attempts.batched_lookup import cancel_on_interruption, lookup_channel
+from leveret.tasks.worker.attempts.claim import Resource
 from leveret.tasks.worker.attempts.decisions import RequeueMessage
 from leveret.tasks.worker.intake.held_messages import MustWait
 from leveret.tasks.worker.ownership.owner import TaskOwnership
@@ -125,7 +126,9 @@ class UniqueKeyManager:
                 return await proceed(start)
         renewal = trio.CancelScope()
         try:
+            attempt.claim.wait_for(Resource.KEY)
             await self._acquire(attempt, renewal)
+            attempt.claim.wait_for(Resource.ITS_TURN)
             return await proceed(start)
         finally:
             renewal.cancel()

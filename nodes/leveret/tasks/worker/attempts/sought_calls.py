@@ -1,0 +1,86 @@
+"""Tells a node which calls a worker has, also those whose messages it has acknowledged early."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection, Iterable
+
+import trio
+
+from leveret.extensions.call_states import WaitReason
+from leveret.task_protocol.call_keys import HIDES_FOLLOWERS, body_keys, follower_key
+from leveret.task_protocol.calls import Call
+from leveret.task_protocol.held_calls import WATCH_S, HeldCalls
+
+from .attempt import Attempt
+from .claim import Resource
+
+
+class SoughtCalls:
+    """The calls that nodes have recently asked about.
+
+    A chain of quick tasks may be in another place each time that a node looks. So a node asks
+    before and after its search of the queues, and learns which calls have passed through meanwhile.
+    """
+
+    def __init__(self) -> None:
+        self._until_s: OrderedDict[str, float] = OrderedDict()
+        self._passed: set[str] = set()
+        self._hiding_until_s = 0.0
+
+    def answer(self, ids: Collection[str], attempts: Iterable[Attempt]) -> HeldCalls:
+        """Return what the worker knows about these calls, and begin to watch for them."""
+        self._drop_expired()
+        for id_ in ids:
+            self._until_s[id_] = trio.current_time() + WATCH_S
+            self._until_s.move_to_end(id_)
+        wanted = set(ids)
+        held: dict[str, WaitReason | None] = {}
+        keys: set[str] = set()
+        for attempt in attempts:
+            if attempt.request.id in wanted:
+                held[attempt.request.id] = _wait_reason(attempt)
+            keys |= _follower_keys(attempt)  # even with late acks, its queue may be gone
+        for id_ in ids:
+            if follower_key(id_) in keys:
+                held.setdefault(id_, "task")
+        may_hide = HIDES_FOLLOWERS in keys or trio.current_time() < self._hiding_until_s
+        doubtful = [id_ for id_ in ids if may_hide or id_ in self._passed]
+        return HeldCalls(held, doubtful)
+
+    def on_finished(self, attempt: Attempt) -> None:
+        """Note an attempt that leaves the worker."""
+        if not self._until_s or attempt.facts.acks_late:
+            return
+        self._drop_expired()
+        keys = _follower_keys(attempt)
+        if HIDES_FOLLOWERS in keys:
+            self._hiding_until_s = trio.current_time() + WATCH_S
+        ids = (key.removeprefix(follower_key("")) for key in keys)
+        self._passed.update(filter(self._until_s.__contains__, (attempt.request.id, *ids)))
+
+    def _drop_expired(self) -> None:
+        while self._until_s and next(iter(self._until_s.values())) < trio.current_time():
+            self._passed.discard(self._until_s.popitem(last=False)[0])
+
+
+def _follower_keys(attempt: Attempt) -> set[str]:
+    delivery = attempt.delivery
+    headers = {**delivery.headers, "task": attempt.request.task}
+    return body_keys(Call(attempt.request.id, delivery.properties, headers), delivery.body)
+
+
+def _wait_reason(attempt: Attempt) -> WaitReason | None:
+    task = attempt.task
+    match attempt.claim.waits_for:
+        case None:
+            return None
+        case Resource.ETA:
+            return "time"
+        case Resource.KEY:
+            return "key"
+        case Resource.ITS_TURN if (
+            task.at_most or task.cluster_rate_limit or task._shared_limits or task.rate_limit
+        ):
+            return "limit"
+    return "worker"
