@@ -31,6 +31,7 @@ def field_defaults(kind: Any) -> dict[str, object]:
 def _is_constant(factory: object) -> bool:
     if isinstance(factory, FunctionType):  # such as `lambda: ["en"]`
         return not (factory.__code__.co_names or factory.__closure__)
+    kind: Any = factory
     return isinstance(factory, type) and (
-        issubclass(factory, _CONTAINERS) or bool(declared_fields(factory))
+        issubclass(factory, _CONTAINERS) or bool(declared_fields(kind))
     )
