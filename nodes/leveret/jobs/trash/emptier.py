@@ -19,6 +19,7 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.leader.header_reader import read_heads
+from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.logs.transient import LocalTransientLog
 from leveret.broker.queues.replicated import commands
@@ -64,7 +65,7 @@ async def empty_trashes(context: JobContext) -> None:
 async def _try_step(context: JobContext, queue_log: Shard | LocalTransientLog, uid: int) -> int:
     """Return how many messages have left the trash."""
     trash = queue_log.queue_state(uid)
-    if trash is None or not queue_log.is_leader:
+    if trash is None or not queue_log.is_leader or _is_being_purged(context, source_uid(uid)):
         return 0
     try:
         with trio.move_on_after(STEP_TIMEOUT_S):
@@ -74,6 +75,13 @@ async def _try_step(context: JobContext, queue_log: Shard | LocalTransientLog, u
     except Exception:
         log.exception("could not end the calls of some dropped messages; trying again")
     return 0
+
+
+def _is_being_purged(context: JobContext, uid: int) -> bool:
+    """Return whether a long job runs in a queue. A search would slow it down, and in vain."""
+    actor_state = context.services.directory.actor_states.get(uid)
+    leader = None if actor_state is None else actor_state.leader
+    return isinstance(leader, QueueLeader) and bool(leader.incremental_work.pending_jobs)
 
 
 class _Step:
