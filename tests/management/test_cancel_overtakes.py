@@ -13,6 +13,7 @@ from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.workflows import Cancelled, wakeup_consumer
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
+from tests.support.management.lost_calls import take_away
 from tests.support.management.workflows import RUNS
 from tests.tasks.workflows.lives import Life
 
@@ -204,16 +205,16 @@ async def test_a_cancelled_run_gets_the_result_of_an_absent_worker_beside_a_busy
 
 
 @pytest.mark.parametrize(
-    ("path", "acks_late", "waits_s"),
-    [("/contents", True, 0), ("", True, 0), ("/contents", True, 60), ("/contents", False, 0)],
-    ids=["purged", "deleted", "paused", "acknowledged early"],
+    ("acks_late", "waits_s"),
+    [(True, 0), (True, 60), (False, 0)],
+    ids=["lost", "paused", "acknowledged early"],
 )
-async def test_a_cancel_ends_a_step_without_a_message(path, acks_late, waits_s) -> None:
+async def test_a_cancel_ends_a_step_without_a_message(acks_late, waits_s) -> None:
     shop = Shop(acks_late=acks_late)
     async with open_shop(shop) as here:
         run = await shop.order.start_async("1", "mine")
         await trio.sleep(1)
-        await here.api.call("DELETE", f"/api/queues/%2F/printer{path}")
+        await take_away(here.api, "printer")
         await trio.sleep(waits_s)
         assert await run.status_async() == ("PAUSED" if waits_s else "RUNNING")
         if not acks_late:  # the task might be running
@@ -224,17 +225,17 @@ async def test_a_cancel_ends_a_step_without_a_message(path, acks_late, waits_s) 
     assert ["released mine"] == shop.log
 
 
-@pytest.mark.parametrize("is_purged", [False, True])
-async def test_a_step_that_an_operator_revokes_fails_without_a_worker(is_purged) -> None:
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_step_that_an_operator_revokes_fails_without_a_worker(is_lost) -> None:
     shop = Shop()
     async with open_shop(shop) as here:
         run = await shop.order.start_async("1", "mine")
         await trio.sleep(1)
-        if is_purged:
-            await here.api.call("DELETE", "/api/queues/%2F/printer/contents")
+        if is_lost:
+            await take_away(here.api, "printer")
         key = (await here.api.get(f"{RUNS}/order/1"))["waits_for"][0]["key"]
         assert (await here.api.call("POST", f"/api/tasks/%2F/{key}/revoke", {})).status < 300
-        with trio.fail_after(20 if is_purged else AT_ONCE_S), pytest.raises(TaskRevokedError):
+        with trio.fail_after(20 if is_lost else AT_ONCE_S), pytest.raises(TaskRevokedError):
             await run
 
 

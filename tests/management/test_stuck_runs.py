@@ -14,6 +14,7 @@ from leveret.tasks import App
 from leveret.tasks.workflows import UnknownRun
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
+from tests.support.management.lost_calls import take_away
 from tests.support.management.workflows import RUNS
 
 
@@ -84,7 +85,7 @@ async def test_runs_that_lost_their_history_child_or_task_are_paused(autojump_cl
         child = (await api.get(f"{RUNS}/parent/1"))["waits_for"][0]["key"]
         await remove(api, "workflow.reminder/1", "/contents")
         await remove(api, f"workflow.approval/{child}")
-        await remove(api, "reports", "/contents")
+        await take_away(api, "reports")
         await trio.sleep(40)
         paused = await states(api)
 
@@ -113,7 +114,7 @@ async def test_a_run_is_paused_and_stays_so_while_a_caller_looks(
     async with office_on() as (office, api):
         run = await office.reporting.start_async("1")
         await trio.sleep(0.3)
-        await remove(api, "reports", "/contents")
+        await take_away(api, "reports")
         for _ in range(int(45 / interval_s)):
             await run.query_async("")
             await trio.sleep(interval_s)
@@ -128,7 +129,7 @@ async def test_a_forced_cancel_ends_a_run_whose_task_is_lost(autojump_clock) -> 
     async with office_on() as (office, api):
         run = await office.reporting.start_async("1")
         await trio.sleep(3)
-        await remove(api, "reports", "/contents")
+        await take_away(api, "reports")
         await trio.sleep(45)
         await run.cancel_async(force=True)
         await trio.sleep(3)
@@ -285,7 +286,7 @@ async def test_a_busy_run_stays_paused_while_its_task_is_lost(
         run = await busy.start_async("1")
         await trio.sleep(45)
         assert {"busy": "RUNNING"} == await states(here.api)
-        await remove(here.api, "reports", "/contents")
+        await take_away(here.api, "reports")
         await trio.sleep(45)
         ticks.clear()
         for _ in range(3):
@@ -318,7 +319,7 @@ async def test_a_run_that_gives_up_its_lost_task_is_paused_no_more(
     async with managed() as here, worker(office.app, here.cluster.url, queues=["celery"]):
         await hedged.start_async("1")
         await trio.sleep(3)
-        await remove(here.api, "reports", "/contents")
+        await take_away(here.api, "reports")
         await trio.sleep(55)
         assert (await states(here.api))["hedged"].startswith("PAUSED")
         await trio.sleep(3 if ends_at_once else 20)

@@ -12,6 +12,7 @@ from leveret.tasks.workflows.activation import WorkflowActivation
 from leveret.tasks.workflows.wakeup_consumer import WakeupConsumer
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
+from tests.support.management.lost_calls import take_away
 from tests.support.management.workflows import RUNS
 
 pytestmark = pytest.mark.usefixtures("_virtual_time")
@@ -123,11 +124,7 @@ async def test_the_largest_runs_stay_within_the_limit_until_their_time_is_up(
 
 
 @pytest.mark.usefixtures("_heavy_records")
-async def test_a_large_run_is_paused_within_a_minute_if_its_task_or_child_is_lost(
-    app, unanswered, leveret_drops
-):
-    leveret_drops.expect("purged", "reports")
-
+async def test_a_large_run_is_paused_within_a_minute_if_its_task_or_child_is_lost(app, unanswered):
     @app.workflow(name="approval")
     async def approval(flow):
         await flow.wait_for("approved")
@@ -140,8 +137,8 @@ async def test_a_large_run_is_paused_within_a_minute_if_its_task_or_child_is_los
         await unanswered.send(3)
         await parent.send()
         await trio.sleep(3)
-        for path in ("reports/contents", "workflow.approval%2Fchild"):
-            await here.api.call("DELETE", f"/api/queues/%2F/{path}")
+        await take_away(here.api, "reports")
+        await here.api.call("DELETE", "/api/queues/%2F/workflow.approval%2Fchild")
         await trio.sleep(55)
 
         assert ["PAUSED", "PAUSED"] == [run["state"] for run in await here.api.get(RUNS)]
