@@ -81,10 +81,7 @@ async def test_the_owner_is_told_if_no_user_may_read_a_result(autojump_clock) ->
             await here.controls[1].invoke(SUPERUSER, "show_call", {"vhost": "/", "id": result.id})
 
 
-@pytest.mark.parametrize(("read", "is_kept"), [("^own$", True), (".*", False)])
-async def test_deleting_a_call_ends_only_a_chord_that_the_user_may_read(
-    autojump_clock, read, is_kept
-) -> None:
+async def test_deleting_a_call_ends_its_chord_whoever_may_read_that(autojump_clock) -> None:
     properties, _ = call_message("mail", "7", [], {}, origin="", reply_to=RESULT_STREAM)
     properties.headers["group"] = "8"
     body = json.dumps([[], {}, {"chord": {"task": "report"}}]).encode()
@@ -97,9 +94,10 @@ async def test_deleting_a_call_ends_only_a_chord_that_the_user_may_read(
         for queue in "own", f"{CHORD_QUEUE_PREFIX}8":
             await channel.declare_queue(queue)
         await channel.publish(body, "own", properties=properties)
-        ada = await add_user(here.api, "ada", ".*", ".*", read)  # she may revoke
+        ada = await add_user(here.api, "ada", "", "", "^own$")
         deleted = await ada.call("POST", "/api/queues/%2F/own/discard", {"sequences": [1]})
+        await trio.sleep(5)
         chord = await here.api.call("GET", f"/api/queues/%2F/{CHORD_QUEUE_PREFIX}8")
 
     assert {"messages": 1} == deleted.fields
-    assert is_kept == (200 == chord.status)
+    assert 404 == chord.status
