@@ -53,6 +53,8 @@ UNACKED_FINGERPRINTS_MAX: Final = 100_000
 Beyond it, the fingerprints are discarded, and the acks of those messages aren't traced."""
 REMOVAL_READS_MAX: Final = 5_000
 """The maximum number of messages read per flush interval just to trace their expiry or purge."""
+FLOOD_READS_MAX: Final = 100
+"""The same after an interval that has used up its reads, or a long purge would read nearly all."""
 
 RoutingExplainer = Callable[[str, PublishBatch], Mapping[str, str]]
 """A function that describes, for each destination queue of a batch, why it was routed there."""
@@ -151,7 +153,8 @@ class TraceRecorder:
                 await self._has_reports.wait()
                 await trio.sleep(FLUSH_DELAY_S)
                 self._has_reports = trio.Event()
-                self.removal_reads_left = REMOVAL_READS_MAX
+                is_flood = self.removal_reads_left <= 0
+                self.removal_reads_left = FLOOD_READS_MAX if is_flood else REMOVAL_READS_MAX
                 self.flush()
 
     # The following methods are called by channels and queues.
