@@ -18,7 +18,7 @@ UNREPEATED = {
         "Broadcast": "bind from_dict",
         "Connection": "statistics",
         "Consumer": "statistics",
-        "EagerResult": "follow forget get maybe_throw output ready revoke",
+        "EagerResult": "exists follow forget get maybe_throw output ready revoke",
         "Flow": "now random uuid",
         "GroupResult": "add as_list as_tuple clear discard remove update",
         "Limit": "with_cost",

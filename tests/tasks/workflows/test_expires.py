@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from leveret.tasks.exceptions import UnknownCall
 from leveret.tasks.workflows import Cancelled, StepCancelled
 
 
@@ -96,7 +97,5 @@ async def test_a_run_can_ignore_its_result(app, leveret_worker, autojump_clock, 
     async with leveret_worker(app):
         result = await copy.s("a", 1).set(ignore_result=True).send()
         assert 1 == await copy.run(result.id)
-        with trio.move_on_after(60) as silence:
+        with trio.fail_after(120), pytest.raises(UnknownCall):
             await app.AsyncResult(result.id)
-
-    assert silence.cancelled_caught
