@@ -385,7 +385,7 @@ class StompClient(Client):
                 "destination": f"/amq/queue/{QUEUE}",
                 "receipt": self._number(message),
                 "persistent": True,
-                "priority": message.priority,
+                **({"priority": message.priority} if message.priority else {}),
                 **({} if message.ttl_ms is None else {"expiration": message.ttl_ms}),
                 **({"correlation-id": message.key} if message.key else {}),
                 **headers_of(message, self._group_header),
@@ -594,7 +594,7 @@ class Amqp10Client(Client):
             headers = headers_of(message, self._group_header)
             notes = {Symbol(name): headers.pop(name) for name in [*headers] if name[:2] == "x-"}
             payload = (
-                encode_section(_HEADER, [True, UByte(message.priority), ttl])
+                encode_section(_HEADER, [True, UByte(message.priority) or None, ttl])
                 + encode_section(_ANNOTATIONS, notes)
                 + encode_section(_PROPERTIES, [*[None] * 5, message.key or None])
                 + encode_section(_APPLICATION, headers)

@@ -50,7 +50,7 @@ QUEUE_FEATURES: Final[Sequence[Feature]] = (
     {"max-length-bytes": (50, 400, 3_000)},
     {"max-length": _LIMITS, "overflow": ("drop-head", "reject-publish", "reject-publish-dlx")},
     {"max-length-bytes": (50, 400, 3_000), "overflow": ("reject-publish", "reject-publish-dlx")},
-    {"delivery-limit": (0, 1, 3)},
+    {"delivery-limit": (0, 1, 3), "acquired-limit": (1, 3, 20)},
     {"delayed-retry-type": ("all", "failed", "returned"), "delayed-retry-min": (910,)},
     {"delayed-retry-type": ("all",), "delayed-retry-min": (910,), "delayed-retry-max": (1_490,)},
     {"group-by": ("customer",)},

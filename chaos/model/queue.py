@@ -46,6 +46,7 @@ class Entry:
     expires_ms: float
     is_delayed: bool = False
     return_count: int = 0
+    failure_count: int = 0
     has_outlived_leader: bool = False
     was_seen_before: bool = False
     """Whether its latest delivery had to be flagged as redelivered."""
@@ -428,7 +429,7 @@ class QueueModel:
             self._false_flags_left -= 1
             require(self._false_flags_left >= 0, "too many first deliveries are flagged")
         if self._counts_returns and (count := delivery.delivery_count) is not None:
-            require(count == entry.return_count, f"{name} has the delivery count {count}")
+            require(count == entry.failure_count, f"{name} has the delivery count {count}")
 
     # Consumers
 
@@ -507,20 +508,26 @@ class QueueModel:
         consumer.is_subscribed = False
         self._serve()
 
-    def disconnect(self, consumers: Sequence[Consumer], *, is_noticed: bool = True) -> None:
-        """Lose consumers. If the leader is lost with them, their messages don't count as failed."""
+    def disconnect(self, consumers: Sequence[Consumer], cause: str = "failed") -> None:
+        """Lose consumers. cause: "lost" with their node, or "" if the leader is lost with them."""
         for consumer in consumers:
             del self.consumers[consumer.name]
-            self._take_back(consumer, list(consumer.held), "failed" if is_noticed else "")
+            self._take_back(consumer, list(consumer.held), cause)
         self._serve()
 
     @property
+    def _is_quorum(self) -> bool:
+        return self.settings.get("queue-type") == "quorum"
+
+    @property
     def _counts_returns(self) -> bool:
-        return "delivery-limit" in self.settings or self.settings.get("queue-type") == "quorum"
+        return "delivery-limit" in self.settings or self._is_quorum
 
     def _take_back(self, consumer: Consumer, entries: Sequence[Entry], cause: str) -> None:
         """Put messages back at their positions, unless they have expired or failed too often."""
         settings = self.settings
+        if cause == "lost":
+            cause = "returned" if self._is_quorum else "failed"
         is_paced = bool(cause) and settings.get("delayed-retry-type") in {"all", cause}
         is_paced &= "delayed-retry-min" in settings
         is_shuffled = self._reorders or any(
@@ -535,12 +542,16 @@ class QueueModel:
             self.waiting.append(entry)
             if cause and (self._counts_returns or is_paced):
                 entry.return_count += 1
-                if entry.return_count > settings.get("delivery-limit", math.inf):
+                entry.failure_count += cause == "failed" or not self._is_quorum
+                has_failed = entry.failure_count > settings.get("delivery-limit", math.inf)
+                if has_failed or entry.return_count > settings.get("acquired-limit", math.inf):
                     self._remove(entry, "delivery_limit")
                     continue
             if is_paced:
-                pause_ms = settings["delayed-retry-min"] * entry.return_count
-                pause_ms = min(pause_ms, settings.get("delayed-retry-max", pause_ms))
+                min_ms = settings["delayed-retry-min"]
+                pause_ms = min_ms * max(entry.failure_count, 1)
+                max_ms = settings.get("delayed-retry-max", min_ms if self._is_quorum else pause_ms)
+                pause_ms = min(pause_ms, max_ms)
                 entry.due_ms = self.now_ms + pause_ms
                 entry.is_delayed = True
         self._expire()
@@ -592,7 +603,7 @@ class QueueModel:
                 if late[1:] and consumer.rest_on_timeout == "returned" and has_one_cause:
                     raise Undecidable  # Those sent a millisecond later return, but haven't failed.
                 consumer.is_subscribed = False
-                self._take_back(consumer, late, "failed")
+                self._take_back(consumer, late, "lost")
                 if consumer.rest_on_timeout:
                     if consumer.held and self._consumers_with_room() and {*self.ready()} - {*late}:
                         raise Undecidable  # Its other messages return while the backlog is sent.

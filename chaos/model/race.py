@@ -131,7 +131,7 @@ class RaceModel:
                 yield "maxlen"
         if any(one.answer == "reject" for one in life.attempts):
             yield "rejected"
-        limit = min(self._values("delivery-limit"), default=math.inf)
+        limit = min([math.inf, *self._values("delivery-limit"), *self._values("acquired-limit")])
         if len(life.attempts) + len(self.departures_ms) > limit:
             yield "delivery_limit"
 
@@ -214,10 +214,12 @@ class RaceModel:
             self._is_cyclic or self._may_be_copied(life)
         ):
             changes_ms = self.crashes_ms + self.leader_moves_ms
+            is_quorum = self.arguments.get("queue-type") == "quorum"
+            uncounted = {"retry", "requeue"} if is_quorum else {"retry"}
             counted = sum(
                 not self._is_near(changes_ms, one.delivery.at_ms, one.ended_ms)
                 for one in life.attempts[:-1]
-                if one.answer != "retry"
+                if one.answer not in uncounted
             )
             require(counted <= self.arguments["delivery-limit"], f"{name} came beyond its limit")
 

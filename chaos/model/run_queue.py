@@ -314,4 +314,4 @@ class QueueRun(Run):
         if fault.kind != "kill-follower":
             model.change_leader()
         lost = [model.consumers[name] for name in names if name in model.consumers]
-        model.disconnect(lost, is_noticed=fault.kind == "kill-follower")
+        model.disconnect(lost, "lost" if fault.kind == "kill-follower" else "")

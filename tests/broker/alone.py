@@ -10,6 +10,7 @@ from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus import ClockCorrections, LogDates
 from leveret.storage import SyncBarrier
 from leveret.transport import LapseCounter
+from leveret.transport.formats import NEWEST_FORMAT
 
 NODE = 1
 
@@ -79,6 +80,12 @@ class Alone:
 
     def send_to_peer(self, node: int, uid: int, body: tuple[object, ...]) -> bool:
         raise AssertionError("there is one node")
+
+    def cluster_format(self) -> int:
+        return NEWEST_FORMAT
+
+    def trash_vhost(self, uid: int, removal_code: int) -> str:
+        return ""
 
     def delete_queue(self, uid: int, done: object) -> None:
         raise AssertionError("the queue does not end by itself")

@@ -50,6 +50,7 @@ from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus import ClockCorrections, LogDates
 from leveret.storage import SyncBarrier
 from leveret.transport import LapseCounter
+from leveret.transport.formats import NEWEST_FORMAT
 from tests.broker.alone import Unrecorded
 from tests.support.links import carried
 
@@ -189,6 +190,12 @@ class Node:
 
     def move_destination(self, source: int, uid: int) -> None:
         raise AssertionError("nobody moves messages")
+
+    def cluster_format(self) -> int:
+        return NEWEST_FORMAT
+
+    def trash_vhost(self, uid: int, removal_code: int) -> str:
+        return ""
 
     def exchange(self, vhost: str, name: str) -> None:
         raise AssertionError("the queue has no dead-letter exchange")

@@ -301,13 +301,13 @@ async def delivery_limit(b: Bench) -> AsyncIterator[None]:
     queue, dead = await b.queue_with_grave(delivery_limit=2)
     await b.publish(queue, b"x")
     [message] = await b.take(queue)
-    await message.nack()
+    await message.reject(requeue=True)
     await b.settle(queue, 1)
     yield
     for _ in range(2):
         [message] = await b.take(queue)
         assert message.redelivered
-        await message.nack()
+        await message.reject(requeue=True)
     assert [(b"x", "delivery_limit")] == await b.dead(dead, 1)
 
 

@@ -43,13 +43,14 @@ def test_a_returned_message_waits_longer_each_time(
     """consuming: delayed retry."""
     queue = name()
     channel = connection.channel()
-    channel.queue_declare(queue, durable=True, arguments=arguments(kind, "returned", min_ms=200))
+    retry = arguments(kind, "all", min_ms=200) | {"x-delayed-retry-max": 1_000}
+    channel.queue_declare(queue, durable=True, arguments=retry)
     channel.basic_publish("", queue, b"x")
     assert wait_get(channel, queue) is False
 
-    for waited_s in (0.2, 0.4):
+    for tag, waited_s in enumerate((0.2, 0.4), 1):
         returned_s = time.monotonic()
-        channel.basic_nack(0, multiple=True)
+        channel.basic_reject(tag)
         assert wait_get(channel, queue) is True
         # The broker's clock counts in milliseconds.
         assert time.monotonic() - returned_s >= waited_s - 0.002

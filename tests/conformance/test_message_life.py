@@ -606,8 +606,9 @@ def test_a_quorum_queue_counts_deliveries_and_gives_up_at_the_limit(
         assert time.monotonic() < deadline
         method, properties, _ = channel.basic_get(queue)
         if method is not None:
-            seen.append((method.redelivered, properties.headers.get("x-delivery-count")))
-            channel.basic_nack(method.delivery_tag, requeue=True)
+            failures = (properties.headers or {}).get("x-delivery-count", 0)
+            seen.append((method.redelivered, failures))
+            channel.basic_reject(method.delivery_tag, requeue=True)
 
     assert seen == [(False, 0), (True, 1), (True, 2)]
     assert death(wait_get(channel, dead))["reason"] == "delivery_limit"
@@ -617,21 +618,23 @@ def test_a_quorum_queue_counts_deliveries_without_a_limit_too(
     channel: BlockingChannel, name: Names
 ) -> None:
     """consuming: x-delivery-count, beside all that the message has."""
+    if channel.connection._impl.server_properties.get("broker") != "Leveret":
+        pytest.skip("up to RabbitMQ 4.2, a nack counts in x-delivery-count, not x-acquired-count")
     queue = name()
     channel.queue_declare(queue, durable=True, arguments={"x-queue-type": "quorum"})
     publish(channel, queue, b"bare")
     publish(channel, queue, b"rich", content_type="a/b", headers={"own": "x"}, app_id="app")
     wait_count(channel, queue, 2)
     method, properties, _ = channel.basic_get(queue)
-    assert properties.headers == {"x-delivery-count": 0}
+    assert not properties.headers
     _, properties, body = channel.basic_get(queue)
     assert (body, properties.content_type, properties.app_id) == (b"rich", "a/b", "app")
-    assert properties.headers == {"own": "x", "x-delivery-count": 0}
+    assert properties.headers == {"own": "x"}
 
     channel.basic_nack(method.delivery_tag, requeue=True)
 
     _, properties, body = wait_get(channel, queue)
-    assert (body, properties.headers) == (b"bare", {"x-delivery-count": 1})
+    assert (body, properties.headers) == (b"bare", {"x-acquired-count": 1})
 
 
 # Copies

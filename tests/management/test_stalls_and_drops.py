@@ -181,7 +181,7 @@ async def test_drops_are_listed_for_a_while(autojump_clock) -> None:
         "expired": {"x-message-ttl": 100},
         "length limit": {"x-max-length": 0},
         "rejected": {},
-        "delivery limit": {"x-queue-type": "quorum", "x-delivery-limit": 2},
+        "delivery limit": {"x-delivery-limit": 2},
         "deleted automatically": {"x-expires": 2000},
         "circle": {"x-message-ttl": 100, **dead_letters_to("circle")},
         "missing": {"x-message-ttl": 100, **dead_letters_to("x", "absent")},

@@ -75,6 +75,7 @@ class Format:
     TASK_CONSUMERS: Final = 12  # which get only the calls of one task
 
     CALL_STATES: Final = 13  # for which all nodes must search their queues and list their workers
+    FAILURE_COUNTS: Final = 13  # which a quorum queue keeps apart from its counts of all requeues
     TRASH: Final = 13  # which keeps dropped messages until their calls have ended
 
 

@@ -199,6 +199,11 @@ def raw_correlation_id(header: bytes) -> bytes:
     return header[at + 1 : at + 1 + header[at]]
 
 
+def read_priority(header: bytes) -> int:
+    """Return the `priority` of a well-formed content header that has one."""
+    return header[_skip_properties(header, flags(header) & ~(2 * PRIORITY - 1))]
+
+
 def is_persistent(header: bytes) -> bool:
     """Return whether a well-formed content header payload has the delivery mode 2."""
     property_flags = flags(header)

@@ -220,7 +220,8 @@ def check_equivalent_arguments(
         AmqpError: 406, naming the first argument that differs.
     """
     keys = keys or _REDECLARATION_KEYS.get(current.get("x-queue-type", "classic"), EQUIVALENCE_KEYS)
-    given = {*requested, *current}
+    # A move from RabbitMQ adds this limit to queues whose programs don't know it.
+    given = {*requested, *(current.keys() - {"x-acquired-limit"})}
     for key in keys:
         if key not in given or is_equivalent_argument(key, requested, current):
             continue

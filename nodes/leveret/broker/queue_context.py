@@ -133,6 +133,10 @@ class NodeQueueContext:
         """Return the group of the workflow run that a content header names, or b""."""
         return group_of_wakeup(self._catalog.model, vhost, header)
 
+    def cluster_format(self) -> int:
+        """Return the format that the nodes have agreed on."""
+        return self._catalog.model.format
+
     def trash_vhost(self, uid: int, removal_code: int) -> str:
         """Return a queue's virtual host if such removals go to its `trash`, or else ""."""
         model = self._catalog.model

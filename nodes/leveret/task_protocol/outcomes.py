@@ -30,7 +30,7 @@ MOVED_HEADER: Final = "x-leveret-retry-queue"
 """Marks a retry that a client has published again, and names its queue."""
 _DELIVERY_HEADERS: Final = frozenset(
     {"CC", "BCC", "x-delay", "x-group-first", MOVED_HEADER}
-    | {"x-delivery-count", "x-fencing-token", "x-stream-offset"}
+    | {"x-acquired-count", "x-delivery-count", "x-fencing-token", "x-stream-offset"}
 )
 
 DeadLetter = Literal["instead", "never"]

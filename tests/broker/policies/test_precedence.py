@@ -49,7 +49,7 @@ async def is_deleted(channel, queue, _):
 
 async def drops_a_returned_message(channel, queue, _):
     await channel.publish(b"", queue)
-    await (await channel.get(queue)).nack()
+    await (await channel.get(queue)).reject(requeue=True)
     await trio.sleep(3)
     return await channel.get(queue) is None
 
@@ -117,6 +117,7 @@ EXPERIMENTS = {
 }
 # RabbitMQ 4.2 lacks these: a queue type, its argument, its policy, and the result.
 OTHER_SETTINGS = [
+    ("acquired-limit", "quorum", 2, 1, 1),
     ("delayed-retry-type", "classic", "all", "failed", "all"),
     ("delayed-retry-type", "quorum", "all", "failed", "failed"),  # as in RabbitMQ 4.3
     ("delayed-retry-min", "quorum", 1, 2, 1),

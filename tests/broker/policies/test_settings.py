@@ -31,6 +31,7 @@ VALUES = {
 NOT_IN_RABBITMQ = (
     *("leveret-", "system-", "group-", "delayed-retry-", "durability", "trace"),
     *("stream-compact", "stream-delete-retention", "consumer-disconnected-timeout"),
+    "acquired-limit",
 )
 
 

@@ -130,8 +130,13 @@ TRIALS = {
         "compete",
         {"mn/-": WAITING, "nm/-": f"held {NOT_DUE}", "n/-": GONE},
     ),
+    "acquired limit": Trial(
+        QUORUM | {"acquired-limit": 1},
+        "resume get requeue get requeue get",
+        {"m m -": f"deferred ready {NOT_DUE}", "m - -": "held settling", "- - -": GONE},
+    ),
     "delivery limit": Trial(
-        QUORUM | {"delivery-limit": 1},
+        {"delivery-limit": 1},
         "resume get requeue get requeue get",
         {"m m -": f"deferred ready {NOT_DUE}", "m - -": "held settling", "- - -": GONE},
     ),
@@ -248,10 +253,11 @@ def test_each_setting_has_a_trial():
 async def test_the_trials_reach_each_state_that_a_leader_knows(autojump_clock):
     reached = {}
     retries = []
-    async with node_with(QUORUM) as here:
+    counting = {"delivery-limit": 9}  # A quorum queue defers no message with a priority.
+    async with node_with(counting) as here:
         node = here.parts[1]
         for state in STATES:
-            async with message_in(state, here, QUORUM) as subject:
+            async with message_in(state, here, counting) as subject:
                 queue = node.catalog.model.queue("/", subject.queue)
                 tracker = node.directory.actor_states[queue.uid].leader.messages
                 found = tracker._unready_by_state() | {MessageState.READY: tracker.ready_count}

@@ -69,6 +69,9 @@ def check_policy(
         or _nesting_problem(definition)
         or _definition_problem(definition, is_operator=is_operator, allows_unknown=allows_unknown)
     )
+    # An import may bring a policy that an earlier release accepted.
+    if problem is None and not allows_unknown and apply_to != "classic_queues":
+        problem = _delayed_retry_problem(definition)
     if problem is not None:
         is_about_keys = problem.endswith("not recognised policy settings")
         advice = _advice_on_keys(definition, is_operator=is_operator) if is_about_keys else ""
@@ -145,6 +148,18 @@ def _definition_problem(
             f"{{{_erlang_term(key)},{_erlang_term(definition[key])}}}" for key in unknown
         )
         return f"[{pairs}] are not recognised policy settings"
+    return None
+
+
+def _delayed_retry_problem(definition: Mapping[str, object]) -> str | None:
+    """Check the settings of delayed retries, which depend on each other."""
+    retry_type = definition.get("delayed-retry-type", "disabled")
+    least = definition.get("delayed-retry-min")
+    most = definition.get("delayed-retry-max")
+    if retry_type != "disabled" and not least:
+        return f"delayed-retry-min is required when delayed-retry-type is {retry_type}"
+    if isinstance(least, int) and isinstance(most, int) and most < least:
+        return f"delayed-retry-max ({most}) must not be smaller than delayed-retry-min ({least})"
     return None
 
 

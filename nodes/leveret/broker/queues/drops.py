@@ -187,7 +187,10 @@ def _describe_rule(features: QueueFeatures, reason: Reason, fate: Fate) -> str:
             "max-length": features.max_length,
             "max-length-bytes": features.max_length_bytes,
         },
-        "delivery_limit": {"delivery-limit": features.delivery_limit},
+        "delivery_limit": {
+            "delivery-limit": features.delivery_limit,
+            "acquired-limit": features.acquired_limit,
+        },
     }.get(reason, {})
     rules = [f"{name} {value}" for name, value in limits.items() if value is not None]
     if reason == "expired":

@@ -29,7 +29,7 @@ from .replicated import commands, machine
 from .replicated.admission import Kinds, MessageKind
 from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, DROP_CODES
 from .replicated.incoming import PublisherRange
-from .replicated.message_attributes import read_attributes, read_kinds
+from .replicated.message_attributes import may_have_quorum_attributes, read_attributes, read_kinds
 from .replicated.ranges import to_ranges
 from .unapplied import UnappliedPublishes
 
@@ -224,7 +224,12 @@ class EnqueueBatcher:
         return limit
 
     def _checks_for(
-        self, batches: list[PublishBatch], records: list[bytes], limit: LengthLimit | None
+        self,
+        batches: list[PublishBatch],
+        records: list[bytes],
+        limit: LengthLimit | None,
+        *,
+        has_attributes: bool,
     ) -> commands.Checks:
         features = self.features
         checks = commands.Checks(publisher_ranges(batches))
@@ -234,7 +239,7 @@ class EnqueueBatcher:
         if features.stream is not None:
             return checks
         checks.limit = limit
-        if limit or features.needs_message_attributes or any(b.has_attributes for b in batches):
+        if limit or has_attributes:
             margin_ms = self._context.clock_corrections.margin_ms
             checks.attributes = read_attributes(records, features, margin_ms)
         return checks
@@ -273,9 +278,11 @@ class EnqueueBatcher:
                 is_always_traced = True
         if is_always_traced or self._uid not in self._context.recorder.untraced_queues:
             self._context.recorder.on_published(self._uid, batches)
+        if features.is_quorum and not has_attributes:
+            has_attributes = may_have_quorum_attributes(records)
         checks = None
         if limit or has_attributes or is_deduplicated or features.stream is not None:
-            checks = self._checks_for(batches, records, limit)
+            checks = self._checks_for(batches, records, limit, has_attributes=has_attributes)
             self._judge_each(checks, batches, records)
             if self._unproven_ttl_ms and any(batch.needs_verification for batch in batches):
                 self._finalizer = self._finalizer or DeadlineFinalizer(
@@ -324,7 +331,11 @@ class EnqueueBatcher:
         if batch.is_always_traced or self._uid not in context.recorder.untraced_queues:
             context.recorder.on_published(self._uid, [batch])
         limit = self._limit_for(batch)
-        checks = self._checks_for([batch], batch.records, limit)
+        features = self.features
+        has_attributes = batch.has_attributes or features.needs_message_attributes
+        if features.is_quorum and not has_attributes:
+            has_attributes = may_have_quorum_attributes(batch.records)
+        checks = self._checks_for([batch], batch.records, limit, has_attributes=has_attributes)
         command = commands.enqueue_as_owner(self._uid, batch.records, fence.number, checks)
         # With a limit, a lost reply counts as a refusal.
         stored = partial(self._on_stored, [batch], limit or _UNLESS_BLOCKED)

@@ -61,20 +61,14 @@ class DelayedRetry:
     """How long requeued messages wait before they are redelivered."""
 
     type: RetryType
-    """Which redeliveries are delayed.
-
-    "failed" means that the consumer disconnected, timed out or reported a failure, "returned" that
-    it requeued the message in any way, and "all" covers both."""
+    """Which redeliveries are delayed: those after a failure, the others, or all."""
     min_ms: int
-    """The delay before the first redelivery. The delay grows with each further redelivery."""
+    """The delay before the first redelivery. It is multiplied by the message's count."""
     max_ms: int
     """The upper limit on the delay."""
 
     def applies_to(self, *, failed: bool) -> bool:
-        """Return whether the delay applies.
-
-        `failed` is False if the consumer requeued the message.
-        """
+        """Return whether the delay applies to a requeue."""
         return self.type in {"all", "failed" if failed else "returned"}
 
 
@@ -116,7 +110,11 @@ class QueueFeatures:
     single_active_consumer: bool = False
     tracks_delivery_count: bool = False
     """Whether deliveries carry a count of how often the message was requeued."""
+    is_quorum: bool = False
+    """Whether it follows RabbitMQ's rules for quorum queues. A system queue never does."""
     delivery_limit: int | None = None
+    acquired_limit: int | None = None
+    """Like `delivery_limit`, but it also counts the requeues that aren't failures."""
     delayed_retry: DelayedRetry | None = None
     durability: Durability = Durability.SYNCED
     syncs_transient: bool = True
@@ -173,6 +171,11 @@ class QueueFeatures:
             publish_limit = count, size
         derive("publish_limit", publish_limit)
         derive("needs_message_attributes", looks_into_messages)
+
+    @property
+    def has_quorum_priorities(self) -> bool:
+        """Whether it has the 32 priorities of a quorum queue, which `x-max-priority` replaces."""
+        return self.is_quorum and not self.max_priority
 
     @property
     def has_idle_expiry(self) -> bool:
@@ -245,6 +248,8 @@ def resolve_features(
             ),
         )
     limit = resolve_delivery_limit(arguments, system_kind, default_delivery_limit)
+    acquired_limit = number("x-acquired-limit")
+    is_quorum = arguments.get("x-queue-type") == "quorum" and system_kind is None
     overflow = cast("Overflow", text("x-overflow") or "drop-head")
     return QueueFeatures(
         vhost=vhost,
@@ -270,11 +275,9 @@ def resolve_features(
         single_active_consumer=arguments.get("x-single-active-consumer") is True,
         tracks_delivery_count=limit is not None or arguments.get("x-queue-type") == "quorum",
         delivery_limit=None if limit is None or limit < 0 else limit,
-        delayed_retry=_delayed_retry(
-            text("x-delayed-retry-type"),
-            number("x-delayed-retry-min"),
-            number("x-delayed-retry-max"),
-        ),
+        acquired_limit=acquired_limit if is_quorum and (acquired_limit or 0) >= 0 else None,
+        is_quorum=is_quorum,
+        delayed_retry=_delayed_retry(arguments, is_quorum=is_quorum),
         durability=Durability.parse(text("x-durability") or durability),
         syncs_transient=(
             syncs_transient
@@ -326,9 +329,12 @@ def _subpriorities(arguments: Mapping[str, object], max_priority: int) -> int:
     return max(1, min(wanted, 256 // (max_priority + 1)))  # a message's level is stored in a byte
 
 
-def _delayed_retry(
-    retry_type: str | None, min_ms: int | None, max_ms: int | None
-) -> DelayedRetry | None:
+def _delayed_retry(arguments: Mapping[str, object], *, is_quorum: bool) -> DelayedRetry | None:
+    retry_type = read_string(arguments, "x-delayed-retry-type")
+    min_ms = read_number(arguments, "x-delayed-retry-min")
+    max_ms = read_number(arguments, "x-delayed-retry-max")
+    if is_quorum:
+        max_ms = max_ms or min_ms
     if retry_type not in {"all", "failed", "returned"} or not min_ms:
         return None
     # The delay grows with each return, and must not overflow a stored timestamp.

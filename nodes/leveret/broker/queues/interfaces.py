@@ -199,6 +199,9 @@ class QueueContext(Protocol):
     def group_of_wakeup(self, vhost: str, header: bytes) -> bytes:
         """Return the group of the workflow run that a content header names, or b""."""
 
+    def cluster_format(self) -> int:
+        """Return the format that the nodes have agreed on."""
+
     def trash_vhost(self, uid: int, removal_code: int) -> str:
         """Return a queue's virtual host if such removals go to its `trash`, or else ""."""
 

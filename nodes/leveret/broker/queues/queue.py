@@ -297,7 +297,8 @@ class QueueActor(Actor[QueueMessage]):
             case protocol.StreamCredit() | protocol.Annotate():
                 self._send_in_parts(message)
             case protocol.MarkFailed():
-                if (retry := self._features.delayed_retry) and retry.type == "failed":
+                retry = self._features.delayed_retry
+                if self._features.is_quorum or (retry and retry.type == "failed"):
                     self._send_in_parts(message)
             case protocol.Reject():
                 self._reject(message)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from . import protocol
 from .logs.shard import Shard
-from .replicated.message_attributes import read_attributes
+from .replicated.message_attributes import may_have_quorum_attributes, read_attributes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -170,7 +170,12 @@ class UnappliedPublishes:
             # Such a message may overtake the ready ones, so every get would wait for it.
             if features.max_priority and any(read_attributes(batch.records, features).priorities):
                 return 0
+            if features.is_quorum and may_have_quorum_attributes(batch.records):
+                return 0
             count += len(batch.records)
+        state = self._log.queue_state(self._uid) if features.is_quorum else None
+        if state and "priority" in state.attribute_names:
+            return 0  # Here, even a message without a priority may overtake.
         ttl_ms = features.message_ttl_ms
         if (
             features.stream

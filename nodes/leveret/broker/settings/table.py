@@ -144,7 +144,8 @@ SETTINGS: Final = (
     Setting(
         "max-priority",
         "0 to 255",
-        "Messages with a higher `priority` are delivered first.",
+        "Messages with a higher `priority` are delivered first. A `quorum` queue has "
+        "[priorities](#quorum-queues) without it.",
         Argument(int, checks.priority, accepted_by=QUEUES, compared_for=CLASSIC),
         None,
     ),
@@ -230,7 +231,8 @@ SETTINGS: Final = (
         "delivery-limit",
         "number",
         "With a limit of 3, a message becomes a dead letter when it is returned for the fourth "
-        "time, for whatever reason. A negative number means no limit.",
+        "time. A `quorum` queue counts only [failures](#quorum-queues). A negative number means no "
+        "limit.",
         Argument(int, checks.integer, accepted_by=QUEUES, compared_for=QUORUM),
         PolicyKey(
             checks.is_int_at_least(-checks.POLICY_NUMBER_MAX),
@@ -239,6 +241,14 @@ SETTINGS: Final = (
             "both",
             "lossy",
         ),
+        LOWER_WINS,
+    ),
+    Setting(
+        "acquired-limit",
+        "number",
+        "Like `x-delivery-limit`, but every return counts. A redeclaration may leave it out.",
+        Argument(int, checks.non_negative, accepted_by=QUORUM, compared_for=QUORUM),
+        PolicyKey(_IS_COUNT, "is not a valid acquired limit", QUORUM, "both", "lossy"),
         LOWER_WINS,
     ),
     Setting(
@@ -274,7 +284,8 @@ SETTINGS: Final = (
         "`disabled`, `all`, `failed`, `returned`",
         "Delays the messages that a consumer gives back with `basic.nack`, `basic.reject` or "
         "`basic.recover` (`returned`), those whose consumer disconnects, times out or uses "
-        "`basic.reject` (`failed`), or both (`all`). You must also set `x-delayed-retry-min`.",
+        "`basic.reject` (`failed`), or both (`all`). A `quorum` queue has [other rules]"
+        "(#quorum-queues). You must also set `x-delayed-retry-min`.",
         Argument(
             str,
             checks.choice(_RETRY_TYPES, "invalid_delayed_retry_type"),
@@ -285,7 +296,7 @@ SETTINGS: Final = (
             checks.is_one_of(*_RETRY_TYPES),
             "is not a valid delayed retry type",
             ALL,
-            "ordinary",
+            "both",
             "disruptive",
         ),
         Precedence("operator", "argument", policy_wins_for=QUORUM),
@@ -295,15 +306,15 @@ SETTINGS: Final = (
         "ms",
         "The shortest delay. With 1000, the delays are 1 s, 2 s, 3 s, and so on.",
         Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
-        PolicyKey(_IS_COUNT, "is not a valid delayed retry minimum", ALL, "ordinary", "disruptive"),
-        LOWER_WINS,
+        PolicyKey(_IS_COUNT, "is not a valid delayed retry minimum", ALL, "both", "disruptive"),
+        Precedence("higher", "lower"),
     ),
     Setting(
         "delayed-retry-max",
         "ms",
-        "The longest delay",
+        "The longest delay. In a `quorum` queue, the default is the shortest.",
         Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
-        PolicyKey(_IS_COUNT, "is not a valid delayed retry maximum", ALL, "ordinary", "disruptive"),
+        PolicyKey(_IS_COUNT, "is not a valid delayed retry maximum", ALL, "both", "disruptive"),
         LOWER_WINS,
     ),
     Setting(

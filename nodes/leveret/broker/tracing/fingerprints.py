@@ -39,7 +39,7 @@ _ARGSREPR_HEADER_BYTES: Final = b"argsreprS"  # This also matches the end of `kw
 _STATE_PATTERN: Final = re.compile(rb"status[^A-Z]{1,12}([A-Z][A-Z_]{1,31})")
 _EXCEPTION_PATTERN: Final = re.compile(rb"exc_type[^A-Za-z]{1,12}(\w{1,80})")
 _ADDED_HEADER_PATTERN: Final = re.compile(
-    rb"(?:\x10x-delivery-count|\x0fx-fencing-token)l.{8}"
+    rb"(?:\x10x-delivery-count|\x10x-acquired-count|\x0fx-fencing-token)l.{8}"
     # A queue negates the delay, which may change its type.
     rb"|\x07x-delay(?:[bB].|[suU]..|[Iif].{4}|D.{5}|[lLd].{8}|S.{4}[-+.0-9]*)",
     re.DOTALL,

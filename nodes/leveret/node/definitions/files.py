@@ -15,6 +15,7 @@ import msgspec
 
 from leveret.common.text_files import decode_text_file
 
+from .acquired_limits import add_acquired_limits, counted_every_return
 from .policies import VHOST_LIMITS
 from .schema import VHOST_SECTIONS, Definition, Definitions, DefinitionsError
 
@@ -94,6 +95,10 @@ def decode_definitions(
     try:
         text = decode_text_file(data)
         sections = _parse_sections(text)
+        if counted_every_return(_read_origin(sections)) and "delivery-limit" in text:
+            document = msgspec.json.decode(text, type=dict[str, Any])
+            add_acquired_limits(document)
+            text = msgspec.json.encode(document).decode()
         skipped_metadata: list[str] = []
         if vhost is None and "original_vhost_name" not in sections:
             definitions = _decode_cluster_export(text)
@@ -117,6 +122,10 @@ def decode_definitions(
             count = f" ({len(content)})" if isinstance(content, list | dict) else ""
             skipped.append(f"{section}{count}")
     return supported, [*skipped_metadata, *skipped]
+
+
+def _read_origin(sections: Sections) -> dict[str, Any]:
+    return {key: msgspec.json.decode(sections[key]) for key in FILE_METADATA_KEYS & sections.keys()}
 
 
 def _decode_cluster_export(text: str) -> Definitions:

@@ -95,6 +95,7 @@ CACHED_HEADER_BYTES_MAX: Final = 1_024
 
 _BROKER_HEADERS: Final = frozenset(
     {
+        "x-acquired-count",
         "x-death",
         "x-delivery-count",
         "x-exchange",

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 DELIVERY_COUNT_OFFSET_HEADER: Final = "x-amqp-1.0-count-offset"
 """The header that holds the difference between the two kinds of delivery count.
 
-`x-delivery-count` counts all requeues, but AMQP 1.0 counts only failed deliveries."""
+In a classic queue, `x-delivery-count` counts all requeues, but AMQP 1.0 counts only failures."""
 ANNOTATIONS_BYTES_MAX: Final = 4_096
 """The maximum size of one message's annotations, which are kept in memory.
 
@@ -100,7 +100,7 @@ class MessageAnnotations:
                 edited[name] = decode_value(value)
         except AmqpError:
             return data
-        returns = state.requeue_counts.get(sequence, 0) if is_dead_letter else 0
+        returns = state.failure_count(sequence) if is_dead_letter else 0
         if offset := _COUNT_OFFSET_STRUCT.unpack_from(note)[0] + returns:
             earlier = edited.get(DELIVERY_COUNT_OFFSET_HEADER)
             # The message was dead-lettered before, so add its earlier offset.

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from .settler import Settler
 
 DELIVERY_COUNT_HEADER: Final = "x-delivery-count"
+ACQUIRED_COUNT_HEADER: Final = "x-acquired-count"
 
 _sequence_of = attrgetter("sequence")
 _redelivered_of = attrgetter("redelivered")
@@ -173,11 +174,12 @@ class Deliverer:
                 + (SHARED_FLAG if is_redelivered and sequence < shared_below else 0)
                 for (sequence, _, is_redelivered), record in zip(deliveries, records, strict=True)
             ]
+        features = self._messages.features
         if (
-            self._messages.features.tracks_delivery_count
+            (state.requeue_counts if features.is_quorum else features.tracks_delivery_count)
             or self._messages.groups is not None
             or "due" in state.attribute_names
-            or not self._messages.features.negates_delay
+            or not features.negates_delay
             or state.notes
             or state.retries
             or self._annotations.recent_notes
@@ -207,7 +209,13 @@ class Deliverer:
         if state.notes or state.retries or self._annotations.recent_notes:
             merged = partial(self._annotations.merge_into, state)
             records[:] = list(map(merged, map(_sequence_of, deliveries), records))
-        if self._messages.features.tracks_delivery_count:
+        if features.is_quorum:
+            for at, (sequence, _, _) in enumerate(deliveries):
+                if count := state.requeue_counts.get(sequence, 0):
+                    records[at] = with_header(records[at], ACQUIRED_COUNT_HEADER, Long(count))
+                if count := state.failure_count(sequence):
+                    records[at] = with_header(records[at], DELIVERY_COUNT_HEADER, Long(count))
+        elif features.tracks_delivery_count:
             for at, delivery in enumerate(deliveries):
                 count = state.requeue_counts.get(delivery.sequence, 0)
                 records[at] = with_header(records[at], DELIVERY_COUNT_HEADER, Long(count))

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from leveret.extensions.task_limits import Pace
     from leveret.storage import EntryView
 
+    from .ready import ReadyMessages
     from .selection import SelectorRegistry
 
 EXTRA_NEW_TURNS: Final = 8
@@ -71,6 +72,7 @@ class TrackedMessages(Protocol):
 
     state: QueueState
     features: QueueFeatures
+    ready: ReadyMessages
     selections: SelectorRegistry
     now_ms: int
     is_ready: Callable[[int], bool]
@@ -180,7 +182,7 @@ class GroupScheduler:
         interval_ms = 1000 / max(rate, RATE_MIN) if rate else 0.0
         changed: dict[MessageGroup, None] = {}
         position = stop
-        has_ranks = messages.features.max_priority > 0
+        has_ranks = messages.ready.has_priorities or messages.ready.has_quorum_priorities
         self._arrivals.record(self.scanned_until, messages.now_ms)
         self._arrivals.forget_before(messages.state.first_sequence)
         live = messages.state.live_from(self.scanned_until)
@@ -272,9 +274,9 @@ class GroupScheduler:
     def _heap_key(self, group: MessageGroup, sequence: int) -> int:
         if sequence in self._first_in_group:
             return sequence - (_FIRST_RANK << RANK_SHIFT)
-        if group.limit == 1 or not self._messages.features.max_priority:
+        if group.limit == 1:
             return sequence
-        return sequence - (self._messages.state.attribute("priority", sequence) << RANK_SHIFT)
+        return sequence - (self._messages.ready.priority(sequence) << RANK_SHIFT)
 
     # Choosing the next message
 
@@ -379,7 +381,7 @@ class GroupScheduler:
 
     def match_in_turn(self, matches: Container[int], oldest: int) -> int:
         """Return the match whose turn it is. `oldest` is the first one that `is_selectable`."""
-        turns = self._turns_by_priority.get(self._priority_of(oldest))
+        turns = self._turns_by_priority.get(self._messages.ready.priority(oldest))
         if turns is None or (turns.is_ungrouped_due and not self._group_of[oldest].name):
             return oldest
         lines = (turns.old, turns.new) if turns.new_turns_left == 0 else (turns.new, turns.old)
@@ -435,7 +437,7 @@ class GroupScheduler:
     def _line_for(self, group: MessageGroup, sequence: int) -> OrderedDict[MessageGroup, None]:
         """Return the line for a group whose next message is `sequence`."""
         messages = self._messages
-        priority = self._priority_of(sequence) if messages.features.max_priority else 0
+        priority = messages.ready.priority(sequence)
         turns = self._turns_by_priority.get(priority)
         if turns is None:
             turns = self._turns_by_priority[priority] = _Turns()
@@ -445,12 +447,6 @@ class GroupScheduler:
             for selection in messages.selections.values():
                 selection.on_ready(sequence, -priority)
         return turns.new if group.is_new else turns.old
-
-    def _priority_of(self, sequence: int) -> int:
-        messages = self._messages
-        if not messages.features.max_priority:
-            return 0
-        return messages.state.attribute("priority", sequence)
 
     def awaits_removal(self, sequences: Iterable[int]) -> bool:
         """Return whether the removal of one of these messages may let its group continue."""
@@ -473,7 +469,7 @@ class GroupScheduler:
         """Count the delivery of a group's next message toward its turn, limit and rate."""
         group = self._group_of[sequence]
         self._occupy(group, sequence)
-        priority = self._priority_of(sequence) if self._messages.features.max_priority else 0
+        priority = self._messages.ready.priority(sequence)
         self._free_slots -= 1
         is_in_line = group.line is not None and group.line is not self._at_reserve
         if not is_in_line or (group.heap[0] & SEQUENCE_MASK) != sequence:

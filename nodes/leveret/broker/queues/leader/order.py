@@ -99,7 +99,9 @@ class ArrivalOrder:
     def next_match(self, selection: SelectorMatches) -> Delivery | None:
         """Return the next message that matches a selector, if it may be delivered now."""
         ready = self._ready
-        sequence = selection.next_match(ready.state, ready.is_ready, is_ranked=ready.has_priorities)
+        sequence = selection.next_match(
+            ready.state, ready.is_ready, ready.rank, is_ranked=ready.has_priorities
+        )
         return self._out_of_order_delivery(sequence)
 
     def take_fresh_batch(self, count_max: int, bytes_max: int) -> list[Delivery]:
@@ -248,7 +250,8 @@ class GroupOrder(PriorityOrder):
     def next_match(self, selection: SelectorMatches) -> Delivery | None:
         """Return a selector's next match. The groups whose next messages match take turns."""
         groups = self._groups
-        oldest = selection.next_match(self._ready.state, groups.is_selectable, is_ranked=True)
+        ready = self._ready
+        oldest = selection.next_match(ready.state, groups.is_selectable, ready.rank, is_ranked=True)
         sequence = groups.match_in_turn(selection.matches, oldest) if oldest else oldest
         return self._out_of_order_delivery(sequence)
 

@@ -74,7 +74,7 @@ class Overflow:
         messages = self._messages
         size_of = partial(messages.state.attribute, "body")
         late: list[int] = []
-        if messages.features.max_priority:
+        if messages.ready.has_priorities:
             late = [one for one in messages.ready.among(arrived) if one not in retries]
         count -= len(late)
         size -= sum(map(size_of, late))

@@ -34,6 +34,7 @@ from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
 from leveret.broker.queues.replicated.state import QueueState, RetryState
 from leveret.consensus import LeaderOnly
+from leveret.transport import Format
 
 from .auto_delete import GRACE_PERIOD_MS, AutoDeleter
 from .backlog import ALWAYS_LASTING_COUNT, LASTING_COUNT_MIN, Backlog
@@ -625,9 +626,18 @@ class QueueLeader(Leader):
     # Requeues and timers
 
     def requeue(
-        self, consumer: Consumer, sequences: Sequence[int], *, delivered: bool, failed: bool = False
+        self,
+        consumer: Consumer,
+        sequences: Sequence[int],
+        *,
+        delivered: bool,
+        failed: bool = False,
+        is_excused: bool = False,
     ) -> None:
-        """Requeue messages that a consumer returned, or held when it failed."""
+        """Requeue messages that a consumer returned, or held when it failed.
+
+        is_excused: it timed out or lost its node. A quorum queue doesn't blame the messages.
+        """
         if consumer.failed_requeues and (
             marked := consumer.failed_requeues.intersection(sequences)
         ):
@@ -636,8 +646,9 @@ class QueueLeader(Leader):
             sequences = [sequence for sequence in sequences if sequence not in marked]
         if delivered:
             self.requeue_sample.record(self._state, sequences)
+        is_failure = failed and not (is_excused and self._counts_failures)
         retry = self._features.delayed_retry
-        if retry is not None and not retry.applies_to(failed=failed):
+        if retry is not None and not retry.applies_to(failed=is_failure):
             retry = None
         if delivered and (self._features.tracks_delivery_count or retry is not None):
             taken = self.messages.start_settling(consumer, sequences)
@@ -654,12 +665,21 @@ class QueueLeader(Leader):
                 on_applied = partial(self._on_requeue_applied, taken, is_blocking=is_blocking)
                 # Nobody repeats a cancelled requeue, and only a retry's ID depends on its due time.
                 changes_ids = retry is not None and not self._state.retries.keys().isdisjoint(taken)
-                self._log.submit(
-                    commands.count_requeue(self.uid, to_ranges(taken), retry, self.clock_margin_ms),
-                    LeaderOnly(on_applied) if changes_ids else on_applied,
+                command = commands.count_requeue(
+                    self.uid,
+                    to_ranges(taken),
+                    retry,
+                    self.clock_margin_ms,
+                    is_failure=is_failure if self._counts_failures else None,
                 )
+                self._log.submit(command, LeaderOnly(on_applied) if changes_ids else on_applied)
         else:
             self.messages.requeue(consumer, sequences, delivered=delivered)
+
+    @property
+    def _counts_failures(self) -> bool:
+        """Whether failures are counted apart. Otherwise, every requeue counts as one."""
+        return self._features.is_quorum and self._context.cluster_format() >= Format.FAILURE_COUNTS
 
     def _requeue_deferred(self, consumer: Consumer) -> None:
         sequences = consumer.deferred_requeues
@@ -716,7 +736,10 @@ class QueueLeader(Leader):
                 self._sender.send_reply(
                     consumer.key[0], consumer.attachment, protocol.AckTimedOut(part)
                 )
-            requeue = partial(self.requeue, consumer, delivered=True, failed=True)
+            # Workers are resumable, and rely on the delivery limit to stop a task that hangs.
+            requeue = partial(
+                self.requeue, consumer, delivered=True, failed=True, is_excused=not consumer.session
+            )
             self.incremental_work.run(requeue, sequences)
             self.auto_deleter.on_consumer_left(subscribed_before)
 
@@ -1146,11 +1169,15 @@ class QueueLeader(Leader):
     def _annotate(self, node: int, message: protocol.Annotate, sequences: Iterable[int]) -> None:
         consumer = self.dispatcher.consumers.get((node, message.consumer))
         offset = message.count_offset if self._features.tracks_delivery_count else None
+        if message.count_offset < 0 and self._counts_failures:
+            offset = None  # The queue itself leaves this requeue out.
         if consumer is not None:
             held = [sequence for sequence in sequences if sequence in consumer.held_messages]
             self._annotations.add(self._state, held, message.headers, offset)
 
-    def _remove_consumer(self, consumer: Consumer | None, *, may_resume: bool = True) -> None:
+    def _remove_consumer(
+        self, consumer: Consumer | None, *, may_resume: bool = True, is_excused: bool = False
+    ) -> None:
         if consumer is not None and consumer.session and may_resume:
             self._requeue_deferred(consumer)
             self._sessions.suspend(consumer)
@@ -1159,7 +1186,9 @@ class QueueLeader(Leader):
                 self._sessions.close(consumer)
             subscribed_before = self.dispatcher.subscribed_count
             self.dispatcher.remove_consumer(consumer)
-            requeue = partial(self.requeue, consumer, delivered=True, failed=True)
+            requeue = partial(
+                self.requeue, consumer, delivered=True, failed=True, is_excused=is_excused
+            )
             held = list(consumer.held_messages)
             seen = consumer.seen_by_client
             if seen is None:
@@ -1200,7 +1229,7 @@ class QueueLeader(Leader):
             del self._claimed_sequences[key]
         with self.auto_deleter.defer_auto_delete():
             for consumer in consumers:
-                self._remove_consumer(consumer)
+                self._remove_consumer(consumer, is_excused=True)
         self.dispatcher.reattaching.pop(node, None)
         if self._keeper:
             self._sessions.keep_acked(node)

@@ -4,7 +4,8 @@ A ready message is *fresh* if it is at or after the cursor. Fresh messages aren'
 read from the replicated state, which may be ahead of the effects that the leader has handled. A
 ready message before the cursor is *returned*: it was requeued, or has become due.
 
-A priority queue has no fresh messages. New messages go straight into the heap of returned ones.
+A priority queue has no fresh messages. New messages go straight into the heap of returned ones. A
+quorum queue works like that only while its messages differ in their priorities.
 
 Selectors and message groups take messages out of order. They don't move the cursor, so the messages
 that they skip stay fresh.
@@ -16,6 +17,10 @@ from heapq import heappop, heappush
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
+from leveret.broker.queues.replicated.message_attributes import (
+    QUORUM_PRIORITY_DEFAULT,
+    QUORUM_PRIORITY_MAX,
+)
 from leveret.broker.queues.replicated.ranges import to_ranges
 
 from .consumer import Delivery, new_delivery
@@ -44,6 +49,7 @@ class ReadyMessages:
         "_uncleared",
         "cursor",
         "has_priorities",
+        "has_quorum_priorities",
         "returned",
         "returned_heap",
         "returned_undelivered",
@@ -59,6 +65,9 @@ class ReadyMessages:
     def __init__(self, state: QueueState, *, has_priorities: bool) -> None:
         self.state = state
         self.has_priorities = has_priorities
+        """Whether a newer message may go first."""
+        self.has_quorum_priorities = False
+        """Whether this is a quorum queue that has had a message with a priority."""
         self.cursor = state.first_sequence
         """The sequence number from which messages haven't been delivered by this leader.
 
@@ -139,8 +148,20 @@ class ReadyMessages:
 
     def heap_entry(self, sequence: int) -> int:
         """Return a number that sorts messages as `in_order` does. See `heaps`."""
-        rank = -self.state.attribute("priority", sequence) if self.has_priorities else 0
-        return (rank << RANK_SHIFT) | sequence
+        return (self.rank(sequence) << RANK_SHIFT) | sequence
+
+    def priority(self, sequence: int) -> int:
+        """Return a message's priority, relative to that of a message without one."""
+        if self.has_quorum_priorities:
+            stored = self.state.attribute("priority", sequence)
+            return stored and stored - 1 - QUORUM_PRIORITY_DEFAULT
+        return self.state.attribute("priority", sequence) if self.has_priorities else 0
+
+    def rank(self, sequence: int) -> int:
+        """Return a number that is lower for the messages that go first."""
+        if self.has_quorum_priorities and self.state.requeue_counts.get(sequence):
+            return -QUORUM_PRIORITY_MAX  # Requeued messages go before all priorities.
+        return -self.priority(sequence)
 
     def in_order(self) -> Iterator[int]:
         """Yield all ready messages, by priority and then by arrival."""
@@ -264,7 +285,7 @@ class ReadyMessages:
         if delivered:
             self._redelivered_after_cursor.add(sequence)
         for selection in self.selections.values():
-            selection.on_ready(sequence, 0)
+            selection.on_ready(sequence, self.rank(sequence))
 
     def add_to_returned(self, sequence: int, *, delivered: bool) -> None:
         """Add a message that is before the cursor, or that the cursor is about to pass."""
@@ -274,7 +295,7 @@ class ReadyMessages:
             sequence < self._maybe_delivered_below and sequence not in self._never_delivered
         )
         self._returned[sequence] = delivered or is_in_doubt
-        rank = -self.state.attribute("priority", sequence) if self.has_priorities else 0
+        rank = self.rank(sequence)
         if sequence in self._taken_in_heap:
             self._taken_in_heap.remove(sequence)
         else:

@@ -84,7 +84,12 @@ class SelectorMatches:
             heappush(self._match_heap, (rank, sequence))
 
     def next_match(
-        self, state: QueueState, is_ready: Callable[[int], bool], *, is_ranked: bool
+        self,
+        state: QueueState,
+        is_ready: Callable[[int], bool],
+        rank: Callable[[int], int],
+        *,
+        is_ranked: bool,
     ) -> int | None:
         """Return the next ready match to deliver, or None if none is known yet.
 
@@ -93,7 +98,7 @@ class SelectorMatches:
         if is_ranked and self.budget_bytes > 0:
             if self._position >= self._search_until:
                 self._search_until = state.next_sequence
-            self._search(state, is_ranked=True)
+            self._search(state, rank)
         while self._position >= self._search_until:
             while self._match_heap:
                 sequence = self._match_heap[0][1]
@@ -104,11 +109,11 @@ class SelectorMatches:
                     self.matches[sequence] = False
             if self.budget_bytes <= 0 or self._position >= state.next_sequence:
                 break
-            self._search(state, is_ranked=is_ranked)
+            self._search(state, rank)
         self.is_searching = self._position < state.next_sequence
         return None
 
-    def _search(self, state: QueueState, *, is_ranked: bool) -> None:
+    def _search(self, state: QueueState, rank: Callable[[int], int]) -> None:
         """Test messages until the budget is used up."""
         weight = 1 + len(self.source) // SELECTOR_BYTES_PER_COST
         entry: EntryView
@@ -126,7 +131,7 @@ class SelectorMatches:
                 entry = self._read(index)
             if self._predicate(entry[offset : offset + size]):
                 self.matches[sequence] = False
-                self.on_ready(sequence, -state.attribute("priority", sequence) if is_ranked else 0)
+                self.on_ready(sequence, rank(sequence))
         self._position = state.next_sequence
 
 

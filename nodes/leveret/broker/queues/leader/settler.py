@@ -109,7 +109,9 @@ class Settler:
         if reason == "maxlen" and (old.limit, old.drops_head) != (new.limit, new.drops_head):
             self._messages.restore_to_ready(sequences, delivered=True)
             return
-        if reason == "delivery_limit" and old.delivery_limit != new.delivery_limit:
+        if reason == "delivery_limit" and (
+            old.delivery_limit != new.delivery_limit or old.acquired_limit != new.acquired_limit
+        ):
             self.finish_requeue(sequences)
             return
         if self._messages.features.dead_letter_exchange is None:
@@ -221,15 +223,13 @@ class Settler:
     def finish_requeue(self, sequences: Sequence[int]) -> None:
         """Make requeued messages ready, or dead-letter those over the delivery limit."""
         state = self._messages.state
-        limit = self._messages.features.delivery_limit
         if marks := self._messages.purge_marks:
             self.drop_purged(self._messages.withdraw_settling(marks.intersection(sequences)))
         over_limit: list[int] = []
         to_requeue: list[int] = []
         for sequence in sequences:
             if state.is_live(sequence) and sequence not in marks:
-                is_over_limit = limit is not None and state.requeue_counts.get(sequence, 0) > limit
-                if is_over_limit:
+                if self._is_over_limit(sequence):
                     over_limit.append(sequence)
                 else:
                     to_requeue.append(sequence)
@@ -239,6 +239,14 @@ class Settler:
         waiting = [s for s in to_requeue if state.attribute("due", s) > now_ms]
         self._messages.restore_to_delayed(waiting)
         self._messages.restore_to_ready(to_requeue, delivered=True)
+
+    def _is_over_limit(self, sequence: int) -> bool:
+        state = self._messages.state
+        features = self._messages.features
+        if (limit := features.delivery_limit) is not None and state.failure_count(sequence) > limit:
+            return True
+        limit = features.acquired_limit
+        return limit is not None and state.requeue_counts.get(sequence, 0) > limit
 
     def update_limit_exemption(self, credit: int) -> None:
         """Tell all replicas what is exempt from the length limit, and what consumers would take."""

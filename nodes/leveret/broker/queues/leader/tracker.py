@@ -93,6 +93,8 @@ class MessageTracker:
         "_log",
         "_never_due_from_ms",
         "_new_attempts",
+        "_priorities",
+        "_priorities_until",
         "_ready_retries",
         "_removing",
         "_scanned_until",
@@ -132,6 +134,9 @@ class MessageTracker:
         self.features = features
         self._log = log
         self.ready = ReadyMessages(state, has_priorities=features.max_priority > 0)
+        self._priorities: set[int] = set()
+        """Some priorities that a quorum queue has had since it was last empty."""
+        self._priorities_until = 0
         self.selections = self.ready.selections
         self.is_ready: Callable[[int], bool] = self.ready.is_ready
         self.timers = MessageTimers(state)
@@ -184,7 +189,7 @@ class MessageTracker:
     def _choose_order(self) -> ArrivalOrder:
         if self.groups is not None:
             return GroupOrder(self.ready, self.timers.delayed, self.groups)
-        if self.features.max_priority:
+        if self.ready.has_priorities:
             return PriorityOrder(self.ready, self.timers.delayed)
         return ArrivalOrder(self.ready)
 
@@ -193,6 +198,7 @@ class MessageTracker:
         self.state = self.ready.state = self.timers.state = state
         state.unseen_removals = weakref.ref(self._unseen_removals)
         self._scanned_until = 1
+        self._priorities_until = 0
         self._unready_sizes = None
 
     def set_features(self, features: QueueFeatures) -> None:
@@ -205,7 +211,8 @@ class MessageTracker:
         self.features = features
         if self.groups is not None and features.paces != old_paces:
             self.groups.on_paces_changed(old_paces)
-        self.ready.has_priorities = features.max_priority > 0
+        if not features.has_quorum_priorities:
+            self.ready.has_priorities = features.max_priority > 0
         self.order = self._choose_order()
         self._update_catching_up()
         if features.max_length_bytes is not None:
@@ -372,6 +379,12 @@ class MessageTracker:
         features = self.features
         ready = self.ready
         scan_end = state.next_sequence
+        if "priority" in state.attribute_names and features.has_quorum_priorities:
+            self._compare_priorities()
+            if ready.has_priorities and ready.cursor < self._scanned_until:
+                self._rank_backlog()
+            if ready.has_priorities and ready.cursor < self._scanned_until:
+                scan_end = self._scanned_until
         has_old_retries = state.retries and self._scanned_until < self._first_new
         if self._scanned_until < scan_end and (
             state.attribute_names or features.max_priority or has_old_retries
@@ -386,16 +399,46 @@ class MessageTracker:
                     continue
                 if deadline and not features.ignores_deadlines:
                     deadlines.append((sequence, deadline))
-                if features.max_priority and sequence not in ready.taken_after_cursor:
-                    ready.add_to_returned(sequence, delivered=False)
+                if ready.has_priorities and sequence >= ready.cursor and ready.is_ready(sequence):
+                    ready.add_to_returned(sequence, delivered=ready.is_redelivered(sequence))
             self.timers.expire(deadlines, self._first_new)
+            if ready.has_priorities:
+                ready.advance_cursor(max(scan_end, ready.cursor))
         self._scanned_until = scan_end
         ready.unscanned_from = scan_end if scan_end < state.next_sequence else None
-        if features.max_priority:
-            ready.advance_cursor(scan_end)
         if features.groups or state.paused_groups is not None:
             self._scan_groups(now_ms)
         self._update_catching_up()
+
+    def _compare_priorities(self) -> None:
+        """Order a quorum queue by priority only if that matters, because a heap is expensive.
+
+        Many clients give every message the priority 0.
+        """
+        state = self.state
+        self.ready.has_quorum_priorities = True
+        if self._priorities_until == state.next_sequence:
+            return
+        if (first := state.first_sequence) >= self._priorities_until:
+            self._priorities.clear()
+        for priorities in state.priorities_from(max(first, self._priorities_until)):
+            if len(self._priorities) > 1:
+                break
+            self._priorities |= priorities
+        self._priorities_until = state.next_sequence
+        if self.ready.has_priorities != (len(self._priorities) > 1):
+            self.ready.has_priorities = not self.ready.has_priorities
+            scale = self.order.watermark_scale
+            self.order = self._choose_order()
+            self.order.watermark_scale = scale
+
+    def _rank_backlog(self) -> None:
+        """Move some of the messages that were scanned without priorities into the heap."""
+        ready = self.ready
+        rows = islice(self.state.times_from(ready.cursor), STEP_MESSAGES_MAX + 1)
+        fresh = [sequence for sequence, _, _ in rows if sequence < self._scanned_until]
+        stop = fresh.pop() if len(fresh) > STEP_MESSAGES_MAX else self._scanned_until
+        ready.advance_cursor_over(stop, ready.among(fresh))
 
     def _scan_delayed(self, sequence: int, due_ms: int, now_ms: int) -> bool:
         """Register a message that has a due time. Return False if it is due already."""
@@ -577,7 +620,7 @@ class MessageTracker:
             ready.forget_unseen((sequence,))
             # Flag the message as redelivered if it would arrive out of order. Priority queues
             # promise no such order.
-            is_passed = sequence < consumer.newest_delivered and not self.features.max_priority
+            is_passed = sequence < consumer.newest_delivered and not ready.has_priorities
             delivery = delivery._replace(redelivered=delivery.redelivered or is_passed)
         if not delivery.redelivered:
             consumer.newest_delivered = max(consumer.newest_delivered, sequence)

@@ -262,6 +262,13 @@ class CountRequeue(ChangeRanges, tag=7):
     max_ms: int | None = None
 
 
+@_declare(Format.FAILURE_COUNTS, Waits.ALL_DELIVERIES)
+class CountReturn(CountRequeue, tag=92):
+    """Like `CountRequeue`, but only failures lengthen the delay."""
+
+    is_failure: bool = False
+
+
 @_declare(Format.OUTCOMES, Waits.NOTHING)
 class Retry(ChangeRanges, tag=61):
     """Deliver messages again after a delay. They no longer expire."""
@@ -698,18 +705,26 @@ def drop(
 
 
 def count_requeue(
-    uid: int, ranges: Iterable[Range], retry: DelayedRetry | None = None, margin_ms: int = 0
+    uid: int,
+    ranges: Iterable[Range],
+    retry: DelayedRetry | None = None,
+    margin_ms: int = 0,
+    *,
+    is_failure: bool | None = None,
 ) -> bytes:
     """Return the command that counts a requeue of the messages in `ranges`.
 
     retry: the delay before their redelivery, or None. It is lengthened by `margin_ms`.
+    is_failure: None if the queue doesn't tell failures from other requeues.
     """
-    if retry is None:
-        return CountRequeue(uid, to_bounds(ranges)).encode()
-    # A bound that is zero or absent gets no margin.
-    min_ms = retry.min_ms + margin_ms if retry.min_ms else retry.min_ms
-    max_ms = retry.max_ms + margin_ms if retry.max_ms else retry.max_ms
-    return CountRequeue(uid, to_bounds(ranges), min_ms, max_ms).encode()
+    min_ms = max_ms = None
+    if retry is not None:
+        # A bound that is zero or absent gets no margin.
+        min_ms = retry.min_ms + margin_ms if retry.min_ms else retry.min_ms
+        max_ms = retry.max_ms + margin_ms if retry.max_ms else retry.max_ms
+    if is_failure is None:
+        return CountRequeue(uid, to_bounds(ranges), min_ms, max_ms).encode()
+    return CountReturn(uid, to_bounds(ranges), min_ms, max_ms, is_failure).encode()
 
 
 def to_bounds(ranges: Iterable[Range]) -> Bounds:

@@ -437,6 +437,10 @@ class ShardMachine:
         for low, high in ranges:
             for sequence in range(low, high + 1):
                 count = queue.requeue_counts[sequence] = queue.requeue_counts.get(sequence, 0) + 1
+                if isinstance(command, commands.CountReturn):
+                    if not command.is_failure:
+                        queue.excused_counts[sequence] = queue.excused_counts.get(sequence, 0) + 1
+                    count = max(queue.failure_count(sequence), 1)
                 if command.min_ms is not None:
                     wait_ms = (
                         command.min_ms * count
@@ -742,6 +746,7 @@ class ShardMachine:
             _handle(commands.MoveToTrash, _move_to_trash),
             _handle(commands.EmptyTrash, _empty_trash),
             _handle(commands.CountRequeue, _count_requeue),
+            _handle(commands.CountReturn, _count_requeue),
             _handle(commands.Retry, _retry),
             _handle(commands.OrdinaryRetry, _ordinary_retry),
             _handle(commands.SetDeadline, _set_deadline),

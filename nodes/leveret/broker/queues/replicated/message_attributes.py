@@ -14,10 +14,11 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
-from leveret.amqp.content_header import EXPIRATION, HEADERS, PRIORITY, flags
+from leveret.amqp.content_header import EXPIRATION, HEADERS, PRIORITY, flags, read_priority
 from leveret.amqp.delivery import Record, record_offsets
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor, decode_or_none, split_off_header
 from leveret.amqp.errors import AmqpError
+from leveret.amqp.messages import summarize_records
 from leveret.amqp.properties import Properties
 from leveret.amqp.subpriorities import SUBPRIORITY_HEADER
 from leveret.broker.policies.merge import stricter_limit
@@ -35,6 +36,10 @@ from .state import AttributeColumns
 
 DELAY_HEADER_ENCODED: Final = b"x-delay"
 """The bytes to search for, as a quick test of whether a message may have a delay header."""
+
+QUORUM_PRIORITY_MAX: Final = 31
+QUORUM_PRIORITY_DEFAULT: Final = 4
+"""A quorum queue stores this priority as 0, which costs nothing, and any other plus one."""
 
 _INTEGER: Final = re.compile(r"([+-]?[0-9]+)(.*)", re.ASCII | re.DOTALL)
 
@@ -116,6 +121,7 @@ def read_attributes(
 ) -> MessageAttributes:
     """Extract the attributes of messages that arrive at a queue with `features`."""
     attributes = MessageAttributes()
+    has_quorum_priorities = features.has_quorum_priorities
     for data in records:
         header_at, body_at = record_offsets(data)
         header = data[header_at:body_at]
@@ -135,6 +141,9 @@ def read_attributes(
                 priority = min(properties.priority, features.max_priority)
             if (count := features.subpriorities) > 1:
                 priority = priority * count + min(_subpriority(properties), count - 1)
+        if has_quorum_priorities and present & PRIORITY:
+            level = min(read_priority(header), QUORUM_PRIORITY_MAX)
+            priority = 0 if level == QUORUM_PRIORITY_DEFAULT else level + 1
         attributes.ttls.append(_NO_DURATION if ttl is None else ttl + 1)
         attributes.delays.append(_NO_DURATION if delay is None else delay + 1)
         attributes.priorities.append(priority)
@@ -184,6 +193,11 @@ def may_have_attributes(header: bytes) -> bool:
         bool(present & HEADERS)
         and (DELAY_HEADER_ENCODED in header or GROUP_HEADER_ENCODED in header)
     )
+
+
+def may_have_quorum_attributes(records: list[bytes]) -> bool:
+    """Return whether a message may have an attribute that only quorum queues read by default."""
+    return bool(summarize_records(records, ())[0] & PRIORITY)
 
 
 def restore_delay(

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 SNAPSHOT_VERSION: Final = 14
 """Snapshots of lower versions only lack some fields, so they have the same reader."""
-VERSION_WITHOUT_TRASH: Final = 13
+PREVIOUS_VERSION: Final = 13
+"""It has no trashes and no `excused_counts`, and the previous release can read it."""
 ENTRIES_PER_BUCKET: Final = 512
 """Live entries are sorted in buckets of this many consecutive indexes, one bucket in each step."""
 
@@ -44,6 +45,7 @@ class SnapshotWriter:
         """encodes: False if only `live_entries` is needed."""
         self._encodes = encodes
         self._uids = sorted(queues)
+        self._version = PREVIOUS_VERSION
         self._unsaved = dict(queues)
         self._tombstones = dict(tombstones)
         self._deleted = sorted(deleted.items())
@@ -57,6 +59,8 @@ class SnapshotWriter:
         queue = self._unsaved.pop(uid, None)
         if queue is not None:
             if self._encodes:
+                if queue.excused_counts or is_trash(uid):
+                    self._version = SNAPSHOT_VERSION
                 wire = queue.to_wire()
                 pack = self._packer.pack
                 header = self._packer.pack_array_header
@@ -80,10 +84,9 @@ class SnapshotWriter:
             parts.append(after)
         if self._deleted:
             parts.append(packer.pack(self._deleted))
-        has_trash = self._uids and is_trash(self._uids[-1])
         head = (
             packer.pack_array_header(4 if self._deleted else 3),
-            packer.pack(SNAPSHOT_VERSION if has_trash else VERSION_WITHOUT_TRASH),
+            packer.pack(self._version),
             packer.pack(sorted(self._tombstones.items())),
             packer.pack_array_header(len(self._uids)),
         )

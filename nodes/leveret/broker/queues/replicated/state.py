@@ -236,6 +236,7 @@ class QueueState:
         "delivery_watermark",
         "due_watermark_ms",
         "duplicate_count",
+        "excused_counts",
         "exempt_bytes",
         "exempt_count",
         "fencing_token",
@@ -309,6 +310,8 @@ class QueueState:
         """The total body size of the live messages that have been measured."""
         self.requeue_counts: dict[int, int] = {}
         """How often each live message was requeued, if the queue counts that."""
+        self.excused_counts: dict[int, int] = {}
+        """How many of the requeues in `requeue_counts` weren't failures."""
         self.retries: dict[int, RetryState] = {}
         """The live messages that consumers have asked to try again. All are in `requeue_counts`."""
         self.notes: dict[int, bytes] = {}
@@ -602,6 +605,7 @@ class QueueState:
             for low, high in removed:
                 for sequence in self.requeue_counts.keys() & range(low, high + 1):
                     del self.requeue_counts[sequence]
+                    self.excused_counts.pop(sequence, None)
                     self.retries.pop(sequence, None)
         if self.notes:
             for low, high in removed:
@@ -636,10 +640,15 @@ class QueueState:
             self.removal_counts[RETRIED_IN_PLACE] = self.removal_counts.get(RETRIED_IN_PLACE, 0) + 1
             if retry.is_ordinary:
                 self.requeue_counts[sequence] = 0
+                self.excused_counts.pop(sequence, None)
         elif earlier.is_ordinary != retry.is_ordinary:
             self.retries[sequence] = retry._replace(
                 attempts=earlier.attempts, headers=earlier.headers
             )
+
+    def failure_count(self, sequence: int) -> int:
+        """Return how many of a message's requeues count toward the delivery limit."""
+        return self.requeue_counts.get(sequence, 0) - self.excused_counts.get(sequence, 0)
 
     def is_ordinary_retry(self, sequence: int) -> bool:
         """Return whether a message's latest retry is a `protocol.OrdinaryRetry`."""
@@ -718,6 +727,16 @@ class QueueState:
         column = block.attributes.get(name)
         at = sequence - block.first_sequence
         return column[at] if column is not None and at < len(column) else 0
+
+    def priorities_from(self, sequence: int) -> Iterator[set[int]]:
+        """Yield the stored priorities from message `sequence` on, and maybe of removed messages."""
+        position = max(bisect_right(self._block_first_sequences, sequence) - 1, 0)
+        for block_index in range(position, len(self._blocks)):
+            block = self._blocks[block_index]
+            start = max(sequence - block.first_sequence, 0)
+            if start < len(block.sizes):
+                column = block.attributes.get("priority")
+                yield {0} if column is None else set(column[start:])
 
     def set_attribute(self, name: AttributeName, sequence: int, value: int) -> None:
         """Set an attribute of the live message `sequence`."""
@@ -1133,6 +1152,11 @@ _OPTIONAL_FIELDS: Final = (
         is_present=attrgetter("purge_marks"),
         encode=lambda state: sorted(state.purge_marks or ()),
         decode=lambda wire: {"purge_marks": set(wire)},
+    ),
+    _OptionalField(
+        is_present=attrgetter("excused_counts"),
+        encode=lambda state: sorted(state.excused_counts.items()),
+        decode=lambda wire: {"excused_counts": dict(wire)},
     ),
 )
 

@@ -11,6 +11,7 @@ from leveret.cli.ctl.definitions import import_file_contents
 from leveret.links import LINK_COMPONENTS
 from leveret.links.plan import PURPOSE_ARGUMENT
 from leveret.management.operations.configuration.definitions import export_definitions
+from leveret.node.definitions.acquired_limits import add_acquired_limits, counted_every_return
 from leveret.node.definitions.files import decode_definitions
 from leveret.node.definitions.policies import VHOST_LIMITS
 from leveret.node.escaping import escape_invisible
@@ -92,7 +93,10 @@ class DefinitionCopier:
 
     def read(self) -> None:
         """Read the definitions of both brokers."""
-        self.entries = _entries(_without_temporary(self._rabbitmq.get("definitions")))
+        exported = self._rabbitmq.get("definitions")
+        if counted_every_return(exported):
+            add_acquired_limits(exported)
+        self.entries = _entries(_without_temporary(exported))
         self._read_here()
 
     def _read_here(self) -> None:

@@ -242,7 +242,7 @@ set_policy.variant(
     success_message='operator policy "{name}" was set',
     text="""Set an operator policy, whose limits apply even if an ordinary policy allows more.
 
-    An operator policy applies in addition to the normal one, and the smaller number wins. It
+    An operator policy applies in addition to the normal one, and the stricter value wins. It
     can set delivery-limit, expires, max-length, max-length-bytes, message-ttl, overflow and
     similar limits.
 
