@@ -241,7 +241,8 @@ class EnqueueBatcher:
         checks.limit = limit
         if limit or has_attributes:
             margin_ms = self._context.clock_corrections.margin_ms
-            checks.attributes = read_attributes(records, features, margin_ms)
+            now_ms = self._context.now_ms() if features.is_quorum else 0
+            checks.attributes = read_attributes(records, features, margin_ms, now_ms)
         return checks
 
     def _judge_each(

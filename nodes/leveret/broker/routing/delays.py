@@ -1,4 +1,4 @@
-"""The header `x-delay`, which both exchanges and queues apply. No I/O."""
+"""The headers that delay a message. Exchanges apply only `x-delay`. No I/O."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from collections.abc import Iterable, Mapping
 from decimal import Decimal
 from typing import Final
 
+from leveret.amqp.fields import Timestamp
+
 DELAY_HEADER: Final = "x-delay"
+DELIVERY_TIME_HEADER: Final = "x-opt-delivery-time"
+"""When a quorum queue may deliver the message, in milliseconds since 1970."""
 DURATION_MAX_MS: Final = 10 * 365 * 86_400_000
 """The longest delay, message TTL or queue expiry. As in RabbitMQ, it is ten years."""
 
@@ -32,6 +36,14 @@ def parse_delay(value: object) -> int | None:
     if not value <= DURATION_MAX_MS:  # Unlike `>`, this refuses NaN too.
         raise ValueError(f"{{value_too_large,{value}}}")
     return math.ceil(value) if value > 0 else None
+
+
+def delay_until(delivery_time: object, now_ms: int) -> int:
+    """Return the milliseconds until a delivery time, or 0 if it is past or isn't an integer."""
+    if not isinstance(delivery_time, int):
+        return 0
+    scale = 1000 if isinstance(delivery_time, Timestamp) else 1  # That type counts seconds.
+    return min(max(delivery_time * scale - now_ms, 0), DURATION_MAX_MS)
 
 
 def waits_in_exchange(headers: Mapping[str, object], cc_keys: Iterable[str]) -> bool:

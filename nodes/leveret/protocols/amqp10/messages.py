@@ -30,6 +30,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.leader.annotations import DELIVERY_COUNT_OFFSET_HEADER
+from leveret.broker.routing.delays import DELIVERY_TIME_HEADER
 
 from .addresses import exchange_address, queue_of_address
 from .errors import INVALID_FIELD, TOO_LARGE, Amqp10Error
@@ -409,7 +410,9 @@ def _convert_annotations(
             set_header(headers, "CC", value)
         elif not _is_reserved_header(name):
             is_property_too = name in headers
-            set_header(headers, str(name), value)
+            # A timestamp of AMQP 0-9-1 has only seconds, so the message would be due too early.
+            is_time = name == DELIVERY_TIME_HEADER and isinstance(value, Timestamp)
+            set_header(headers, str(name), int(value) if is_time else value)
             exact = encode(value)
             round_trip = from_table(headers.get(name, OMITTED))
             is_needed = is_property_too or round_trip is OMITTED or encode(round_trip) != exact

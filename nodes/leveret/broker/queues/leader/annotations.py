@@ -10,10 +10,11 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from leveret.amqp.delivery import Record, with_header
-from leveret.amqp.editing import ATTEMPTS_HEADER, HEADER_BYTES_MAX, HeaderEditor
+from leveret.amqp.editing import ATTEMPTS_HEADER, HEADER_BYTES_MAX, HeaderEditor, decode_or_none
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, decode_value, join_table, split_table
 from leveret.broker.queues.replicated import commands
+from leveret.broker.routing.delays import DELIVERY_TIME_HEADER, delay_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -69,6 +70,16 @@ class MessageAnnotations:
             self._log.submit(
                 commands.Annotate(state.uid, list(notes.items())).encode(), lambda _: None
             )
+
+    def group_by_delay(self, sequences: Iterable[int]) -> dict[int, list[int]]:
+        """Group messages by the milliseconds until their annotated delivery time, or else 0."""
+        now_ms = self._log.now_ms()
+        groups: dict[int, list[int]] = {}
+        for sequence in sequences:
+            note = self.recent_notes.get(sequence, _EMPTY_NOTE)
+            encoded = split_table(note[_COUNT_OFFSET_STRUCT.size :]).get(DELIVERY_TIME_HEADER)
+            groups.setdefault(delay_until(decode_or_none(encoded), now_ms), []).append(sequence)
+        return groups
 
     def on_settled(self, ranges: Iterable[Range]) -> None:
         """Forget the annotations of messages that were removed."""

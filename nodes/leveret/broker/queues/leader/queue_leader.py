@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.actors import current_turn, tell
 from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
 from leveret.broker.queues import protocol
+from leveret.broker.queues.features import DelayedRetry
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.messages import ResumeWork
@@ -633,10 +634,12 @@ class QueueLeader(Leader):
         delivered: bool,
         failed: bool = False,
         is_excused: bool = False,
+        delay_ms: int | None = None,
     ) -> None:
         """Requeue messages that a consumer returned, or held when it failed.
 
         is_excused: it timed out or lost its node. A quorum queue doesn't blame the messages.
+        delay_ms: the wait that the consumer has asked for, or 0. None if it isn't known yet.
         """
         if consumer.failed_requeues and (
             marked := consumer.failed_requeues.intersection(sequences)
@@ -644,11 +647,18 @@ class QueueLeader(Leader):
             consumer.failed_requeues -= marked
             self.requeue(consumer, sorted(marked), delivered=delivered, failed=True)
             sequences = [sequence for sequence in sequences if sequence not in marked]
+        if delay_ms is None and self._annotations.recent_notes and self._features.is_quorum:
+            requeue = partial(self.requeue, consumer, delivered=delivered, is_excused=is_excused)
+            for wait_ms, part in self._annotations.group_by_delay(sequences).items():
+                requeue(part, failed=failed, delay_ms=wait_ms)
+            return
         if delivered:
             self.requeue_sample.record(self._state, sequences)
         is_failure = failed and not (is_excused and self._counts_failures)
         retry = self._features.delayed_retry
-        if retry is not None and not retry.applies_to(failed=is_failure):
+        if delay_ms:
+            retry = DelayedRetry("all", delay_ms, delay_ms)
+        elif retry is not None and not retry.applies_to(failed=is_failure):
             retry = None
         if delivered and (self._features.tracks_delivery_count or retry is not None):
             taken = self.messages.start_settling(consumer, sequences)

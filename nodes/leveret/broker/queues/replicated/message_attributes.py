@@ -29,13 +29,21 @@ from leveret.broker.queues.group_headers import (
     read_group,
     read_options,
 )
-from leveret.broker.routing.delays import DELAY_HEADER, DURATION_MAX_MS, parse_delay
+from leveret.broker.routing.delays import (
+    DELAY_HEADER,
+    DELIVERY_TIME_HEADER,
+    DURATION_MAX_MS,
+    delay_until,
+    parse_delay,
+)
 
 from .admission import Kinds, MessageKind
 from .state import AttributeColumns
 
 DELAY_HEADER_ENCODED: Final = b"x-delay"
 """The bytes to search for, as a quick test of whether a message may have a delay header."""
+
+_DELIVERY_TIME_ENCODED: Final = DELIVERY_TIME_HEADER.encode()
 
 QUORUM_PRIORITY_MAX: Final = 31
 QUORUM_PRIORITY_DEFAULT: Final = 4
@@ -117,9 +125,12 @@ class MessageAttributes:
 
 
 def read_attributes(
-    records: Iterable[bytes], features: QueueFeatures, margin_ms: int = 0
+    records: Iterable[bytes], features: QueueFeatures, margin_ms: int = 0, now_ms: int = 0
 ) -> MessageAttributes:
-    """Extract the attributes of messages that arrive at a queue with `features`."""
+    """Extract the attributes of messages that arrive at a queue with `features`.
+
+    now_ms: from when a delivery time is measured. With 0, it is ignored.
+    """
     attributes = MessageAttributes()
     has_quorum_priorities = features.has_quorum_priorities
     for data in records:
@@ -133,6 +144,8 @@ def read_attributes(
             ttl = None
         if DELAY_HEADER_ENCODED in header:
             delay = read_delay_or_none(header)
+        if now_ms and _DELIVERY_TIME_ENCODED in header:
+            delay = max(delay or 0, _read_time_left(header, now_ms)) or None
         if present & EXPIRATION or (present & PRIORITY and features.max_priority):
             properties = Properties.decode(header)
             if (expiration := properties.expiration) is not None:
@@ -153,6 +166,15 @@ def read_attributes(
     if margin_ms:
         attributes.add_margin(margin_ms)
     return attributes
+
+
+def _read_time_left(header: bytes, now_ms: int) -> int:
+    try:
+        return delay_until(
+            decode_or_none(split_off_header(header, DELIVERY_TIME_HEADER)[0]), now_ms
+        )
+    except AmqpError:
+        return 0  # a malformed table has no delivery time
 
 
 def _subpriority(properties: Properties) -> int:
@@ -197,7 +219,8 @@ def may_have_attributes(header: bytes) -> bool:
 
 def may_have_quorum_attributes(records: list[bytes]) -> bool:
     """Return whether a message may have an attribute that only quorum queues read by default."""
-    return bool(summarize_records(records, ())[0] & PRIORITY)
+    present, has_delivery_time, *_ = summarize_records(records, (_DELIVERY_TIME_ENCODED,))
+    return bool(present & PRIORITY or has_delivery_time)
 
 
 def restore_delay(
