@@ -497,6 +497,7 @@ class Amqp10Client(Client):
         super().__init__(name, seen, group_header)
         self._numbers = itertools.count()
         self._sent_count = self._received_count = self._credit_end = 0
+        self._has_timed_out = False
 
     async def open(self, address: str, nursery: trio.Nursery) -> None:
         await super().open(address, nursery)
@@ -629,6 +630,10 @@ class Amqp10Client(Client):
                 flag = None if "x-opt-deaths" in notes else not message[_HEADER][3]
                 notes = {"x-delivery-count": 0, **notes}
                 return self._record(message[_DATA], notes, frame.delivery_id, flag)
+            case p.Disposition(role=False):  # After a timeout, it leaves even a quorum queue.
+                if not self._has_timed_out:
+                    self._has_timed_out = True
+                    return encode_frame(0, p.Detach(1, closed=True))
             case p.Disposition(first=first, last=last):
                 is_accepted = isinstance(frame.state, p.Accepted)
                 self._confirm(first, last or first, is_accepted=is_accepted)

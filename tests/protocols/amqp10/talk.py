@@ -101,6 +101,13 @@ class Client:
 
     async def expect[C: Composite](self, kind: type[C]) -> C:
         said = await self.hear()
+        # A quorum queue reports by itself whether the link is active.
+        while (
+            isinstance(said, Flow)
+            and said.properties
+            and (kind is not Flow or said.available is None)
+        ):
+            said = await self.hear()
         assert isinstance(said, kind), said
         return said
 

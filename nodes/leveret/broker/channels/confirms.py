@@ -20,20 +20,27 @@ class Confirm(msgspec.Struct, frozen=True):
     returned: bytes | None = None
     """The message to return to the publisher, if it was mandatory and unroutable."""
     is_from_former_owner: bool = False
+    full_queue: str = ""
+    """The queue that has refused the message, if the reason is its length limit."""
 
 
-type _ResultRange = tuple[int, int, bool, tuple[bytes, ...], bool]
+type _ResultRange = tuple[int, int, bool, tuple[bytes, ...], bool, str]
 """The first and last confirm tag of some messages, whether they were refused, the messages if
-they are returned, and whether they came from a former owner."""
+they are returned, whether they came from a former owner, and the queue that was full."""
 
 
 def _separate_confirms(result: _ResultRange) -> list[Confirm]:
-    first, last, refused, returned, is_former = result
+    first, last, refused, returned, is_former, full_queue = result
     count = last - first + 1
     messages = returned or (None,) * count
     return [
         Confirm(
-            tag, multiple=False, refused=refused, returned=message, is_from_former_owner=is_former
+            tag,
+            multiple=False,
+            refused=refused,
+            returned=message,
+            is_from_former_owner=is_former,
+            full_queue=full_queue,
         )
         for tag, message in enumerate(messages, first)
     ]
@@ -77,6 +84,7 @@ class ConfirmTracker:
         refused: bool,
         returned: tuple[bytes, ...] = (),
         is_from_former_owner: bool = False,
+        full_queue: str = "",
     ) -> None:
         """Record the result of `count` messages, starting at number `first`.
 
@@ -84,7 +92,7 @@ class ConfirmTracker:
         """
         heappush(
             self.unsent_results,
-            (first, first + count - 1, refused, returned, is_from_former_owner),
+            (first, first + count - 1, refused, returned, is_from_former_owner, full_queue),
         )
 
     def skip_oldest(self) -> None:
@@ -95,7 +103,7 @@ class ConfirmTracker:
         """Return the confirms that can be sent now."""
         results = self.unsent_results
         if len(results) == 1 and not self._confirmed_ahead:
-            first, last, refused, returned, _ = results[0]
+            first, last, refused, returned, _, _ = results[0]
             if first == self.next_unconfirmed and not (refused or returned):  # nothing to merge
                 results.pop()
                 self.next_unconfirmed = last + 1
@@ -106,7 +114,7 @@ class ConfirmTracker:
         while True:
             if self.unsent_results and self.unsent_results[0][0] == self.next_unconfirmed:
                 done = heappop(self.unsent_results)
-                _, last, refused, returned, _ = done
+                _, last, refused, returned, _, _ = done
                 self.next_unconfirmed = last + 1
                 if not refused and not returned:
                     acknowledged = last

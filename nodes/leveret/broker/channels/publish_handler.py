@@ -603,7 +603,11 @@ def _record_mixed_results(
         first = batch.first_confirm_tag + start
         if is_refused:
             confirms.record_result(
-                first, count, refused=True, is_from_former_owner=batch.is_from_former_owner
+                first,
+                count,
+                refused=True,
+                is_from_former_owner=batch.is_from_former_owner,
+                full_queue=batch.full_queue,
             )
         else:
             confirms.record_result(first, count, refused=False, returned=returned)

@@ -73,6 +73,7 @@ class PublishBatch:
         "firehose_origin",
         "first_confirm_tag",
         "flow_bytes",
+        "full_queue",
         "has_attributes",
         "hurry_verification",
         "is_always_traced",
@@ -176,6 +177,8 @@ class PublishBatch:
         """How many messages at the start of the batch every queue accepted. The rest are nacked."""
         self.refused_positions: Collection[int] = ()
         """Further messages that a full queue refused, although it took later ones."""
+        self.full_queue = ""
+        """The name of a queue that refused messages because it is full."""
         self.is_awaited = True
         """False for a client's messages that get no confirm, receipt or commit."""
         self.is_dropped = False

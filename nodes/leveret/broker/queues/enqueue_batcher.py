@@ -489,6 +489,8 @@ class EnqueueBatcher:
                 self._context.recorder.on_refused(self._uid, batch, own)
                 refusals.append((batch, own))
             if is_full:
+                if own:
+                    batch.full_queue = features.name
                 on_queue_full(
                     self._uid, batch, own, features=features, context=self._context, ref=self._ref
                 )

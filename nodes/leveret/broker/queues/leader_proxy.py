@@ -23,6 +23,7 @@ from .interfaces import QueueActorState, QueueContext, QueueLog
 from .leader.read_ahead import ReadAheadBuffer
 from .leases import DeliveryLease
 from .messages import (
+    ActivationChanged,
     AskAboutSession,
     Attach,
     Cancel,
@@ -368,6 +369,8 @@ class LeaderProxy:
         match notice:
             case protocol.ActiveConsumerChanged():
                 consumer.activation_stamp = notice.activation_stamp
+                if consumer.reports_activation:
+                    tell(consumer.connection, ActivationChanged(consumer))
             case protocol.AckTimedOut():
                 consumer.is_subscribed = False
                 self._replace_lease()

@@ -151,6 +151,7 @@ class LocalConsumer:
         "prefetch",
         "priority",
         "reads_ahead",
+        "reports_activation",
         "selector",
         "session",
         "stream",
@@ -201,6 +202,8 @@ class LocalConsumer:
         """The consumer's own ack timeout, if it set one. 0 means no timeout."""
         self.default_timeout_ms = 0
         """The ack timeout if neither the consumer nor its queue sets one."""
+        self.reports_activation = False
+        """Whether its connection wants `ActivationChanged`."""
         self.activation_stamp = 0
         """A number that orders the activations of single active consumers, or 0 if this one is
         inactive.
@@ -296,6 +299,12 @@ class DeliveriesMoved(LeaderChanged):
     """Tells a connection which messages a resumable consumer has lost before it reattached."""
 
     sequences: Sequence[int]
+
+
+class ActivationChanged(msgspec.Struct):
+    """Tells a connection that a consumer may have become the single active one, or ceased to be."""
+
+    consumer: LocalConsumer
 
 
 class ConsumerCancelled(msgspec.Struct):

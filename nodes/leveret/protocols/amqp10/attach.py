@@ -101,6 +101,9 @@ async def attach_outgoing(channel: ChannelState, link: OutgoingLink, attach: Att
     # Check the permission before compiling the filters.
     await names.check_permission(channel, "queue", link.queue, "read")
     link.is_stream = is_stream(queue)
+    features = channel.services.queue_features(queue)
+    link.is_quorum = features.is_quorum
+    link.has_single_active = features.single_active_consumer
     # Only a stream keeps messages after they are consumed.
     if source.distribution_mode is not None:
         source.distribution_mode = "copy" if link.is_stream else "move"

@@ -23,7 +23,7 @@ from leveret.broker.connections.one_channel import (
 )
 from leveret.broker.direct_reply_to import ReplyDelivery
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
-from leveret.broker.queues.messages import ConsumerFailed, ConsumerTimedOut
+from leveret.broker.queues.messages import ActivationChanged, ConsumerFailed, ConsumerTimedOut
 
 from .attach import attach_incoming, attach_outgoing, delete_temporary_queue
 from .codec import EMPTY_FRAME, DecodeFailed, FrameReceived, MessageReceived, encode_frame
@@ -201,10 +201,11 @@ class Amqp10Connection(OneChannelConnection[None]):
                 if link is not None and self.channel.delivery_handler.has_consumer(
                     message.uid, message.consumer
                 ):
-                    self.channel.delivery_handler.on_timed_out(message)
-                    self._channels_to_flush[ONLY_CHANNEL] = self.channel
-                    detail = f"a message of queue '{link.queue}' was not settled in time"
-                    self.detach(link, Amqp10Error(RESOURCE_LIMIT, detail))
+                    self._on_timed_out(link, message)
+            case ActivationChanged():
+                link = self._outgoing_links.get(message.consumer.tag or "")
+                if link is not None and self._is_channel_open and not link.is_detached:
+                    self._outgoing.report_activation(link, message.consumer)
             case DescribeConnection():
                 message.links = [
                     description
@@ -389,6 +390,17 @@ class Amqp10Connection(OneChannelConnection[None]):
                 if failure.scope != "link":
                     raise
                 self.detach(link, failure)
+
+    def _on_timed_out(self, link: OutgoingLink, message: ConsumerTimedOut) -> None:
+        self._channels_to_flush[ONLY_CHANNEL] = self.channel
+        if link.is_quorum:
+            self._flush_buffered_deliveries()  # They may be among the lost messages.
+        self.channel.delivery_handler.on_timed_out(message)
+        if link.is_quorum:
+            self._outgoing.release_timed_out(link, message.consumer)
+        else:
+            detail = f"a message of queue '{link.queue}' was not settled in time"
+            self.detach(link, Amqp10Error(RESOURCE_LIMIT, detail))
 
     def _on_flow(self, session: Amqp10Session, flow: Flow) -> None:
         self.out.extend(session.update_remote_window(flow))
@@ -617,7 +629,11 @@ class Amqp10Connection(OneChannelConnection[None]):
     def on_confirm(self, channel: int, confirm: Confirm) -> None:
         """Tell the client that messages were stored, refused, or not routed to any queue."""
         outcome: Composite
-        if confirm.refused:
+        if queue := confirm.full_queue:
+            info: dict[str, object] = {Symbol("queue"): queue, Symbol("reason"): Symbol("maxlen")}
+            full = Amqp10Error(RESOURCE_LIMIT, f"queue '{queue}' is full", info=info)
+            outcome = Rejected(to_error_field(full))
+        elif confirm.refused:
             outcome = Rejected()
         else:
             outcome = Accepted() if confirm.returned is None else Released()

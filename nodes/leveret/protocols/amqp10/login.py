@@ -38,9 +38,9 @@ if TYPE_CHECKING:
     from leveret.amqp.errors import AmqpError
     from leveret.broker.access import Account
 
-RABBITMQ_VERSION: Final = "4.2.0"
+RABBITMQ_VERSION: Final = "4.4.0"
 """The RabbitMQ version that the broker reports. RabbitMQ's own clients refuse versions before 4.0,
-and use filters and direct reply-to only with 4.2 or later."""
+and enable options such as filters and delayed retries by it."""
 CAPABILITIES: Final = ("LINK_PAIR_V1_0", "ANONYMOUS-RELAY")
 IDLE_TIMEOUT_MS_MIN: Final = 1_000
 VHOST_PREFIX: Final = "vhost:"

@@ -11,11 +11,12 @@ from leveret.actors import is_time_slice_used_up, tell
 from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.notifications import send_to_queue
 from leveret.broker.channels.operations.requests import request_unless_deleted
+from leveret.broker.channels.unacked import REVOKED_UID
 from leveret.broker.queues.messages import GetCounts, QueueFailed
 from leveret.broker.queues.protocol import Annotate
 
 from .outcomes import Outcome, parse_outcome
-from .performatives import Disposition, Flow
+from .performatives import Disposition, Flow, Released
 from .session import OutgoingLink, TransferEncoder
 from .values import SERIAL_MASK
 
@@ -65,8 +66,41 @@ class OutgoingHandler:
                 return  # The drain in progress would discard this new credit, too.
         link.update_credit(flow.delivery_count, flow.link_credit or 0)
         link.is_drain_deferred = False
-        if (flow.drain or flow.echo) and not link.is_counting_available:
+        is_first = link.is_quorum and link.is_active is None
+        # The count comes after the queue has chosen its single active consumer.
+        needs_count = flow.drain or flow.echo or (is_first and link.has_single_active)
+        if needs_count and not link.is_counting_available:
             self._start_counting_available(link, is_drain=bool(flow.drain))
+        if is_first and (entry := self._host.channel.consumers.get(link.tag)):
+            entry.consumer.reports_activation = True
+            self.report_activation(link, entry.consumer)
+
+    def report_activation(self, link: OutgoingLink, consumer: LocalConsumer) -> None:
+        """Tell the client whether its link is the active one, if that has changed."""
+        is_active = not link.has_single_active or consumer.activation_stamp > 0
+        if is_active != link.is_active:
+            link.is_active = is_active
+            if not (link.is_counting_available or link.is_drain_deferred):  # Their reply says it.
+                self._host.out.append(link.session.encode_flow(link, available=None))
+
+    def release_timed_out(self, link: OutgoingLink, consumer: LocalConsumer) -> None:
+        """Tell the client which deliveries the queue has taken back. The link waits for them."""
+        unacked = self._host.channel.ack_handler.unacked
+        for delivery_id, (tag, its_link) in link.session.unsettled.items():
+            is_revoked = its_link is link and tag in unacked and unacked[tag].uid == REVOKED_UID
+            if is_revoked and tag not in link.timed_out_tags:
+                link.timed_out_tags.add(tag)
+                released = Disposition(role=False, first=delivery_id, state=Released())
+                self._host.send_frame(link.session, released)
+        consumer.activation_stamp = 0
+        self.report_activation(link, consumer)
+        self._resume_if_settled(link)
+
+    def _resume_if_settled(self, link: OutgoingLink) -> None:
+        channel = self._host.channel
+        if not link.timed_out_tags and (entry := channel.consumers.get(link.tag)):
+            entry.consumer.is_subscribed = True
+            channel.delivery_handler.on_leader_changed(entry.uid, entry.consumer)
 
     def _start_counting_available(self, link: OutgoingLink, *, is_drain: bool) -> None:
         shared_prefetch = self._host.channel.ack_handler.shared_prefetch
@@ -190,8 +224,12 @@ class OutgoingHandler:
             return  # it is about messages that the client published
         outcome = parse_outcome(disposition.state)
         last = disposition.first if disposition.last is None else disposition.last
-        taken = session.take_unsettled(disposition.first, last)
+        taken = list(session.take_unsettled(disposition.first, last))
         self._apply_outcome([tag for tag, link in taken if not link.is_stream], outcome)
+        for tag, link in taken:
+            if tag in link.timed_out_tags:
+                link.timed_out_tags.remove(tag)
+                self._resume_if_settled(link)
         if not disposition.settled:
             reply = Disposition(
                 role=False,

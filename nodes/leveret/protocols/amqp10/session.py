@@ -17,7 +17,7 @@ from .filters import DISPLAY_LENGTH_MAX
 from .messages import convert_to_amqp10
 from .outcomes import DELIVERY_TAG
 from .performatives import Begin, Flow
-from .values import SERIAL_MASK
+from .values import SERIAL_MASK, Symbol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -102,7 +102,7 @@ class Amqp10Session:
         return encode_frame(self.channel, performative)
 
     def encode_flow(
-        self, link: Link | None = None, *, drained: bool = False, available: int = 0
+        self, link: Link | None = None, *, drained: bool = False, available: int | None = 0
     ) -> bytes:
         """Encode a `flow` with the session's windows, and the state of `link` if given."""
         performative = Flow(
@@ -117,6 +117,8 @@ class Amqp10Session:
             performative.link_credit = link.credit
             performative.available = available
             performative.drain = drained or None
+            if isinstance(link, OutgoingLink) and link.is_active is not None:
+                performative.properties = {Symbol("rabbitmq:active"): link.is_active}
         return encode_frame(self.channel, performative)
 
     def describe(self) -> Iterator[LinkDescription]:
@@ -370,6 +372,12 @@ class OutgoingLink(Link):
         self.is_presettled = False
         """Whether messages are sent pre-settled, so that the client sends no outcomes."""
         self.is_stream = False
+        self.is_quorum = False
+        self.has_single_active = False
+        self.is_active: bool | None = None
+        """The value of `rabbitmq:active`. None unless a quorum queue's link has had a `flow`."""
+        self.timed_out_tags: set[int] = set()
+        """The deliveries that the client must settle before it gets new ones."""
         self.is_counting_available = False
         """Whether the link is waiting for its queue's message count, to answer a drain or echo
         request."""
