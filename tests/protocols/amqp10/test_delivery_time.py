@@ -16,7 +16,7 @@ from leveret.protocols.amqp10.performatives import Modified, Released
 from leveret.protocols.amqp10.values import Symbol, Timestamp
 from leveret.testing import cluster
 from leveret.testing.environment import WallClock
-from tests.protocols.amqp10.test_outcomes import QUORUM, declare, facts, receiving
+from tests.support.amqp10.outcomes import QUORUM, declare, facts, receiving
 
 TIME = Symbol("x-opt-delivery-time")
 

@@ -15,7 +15,7 @@ from leveret.protocols.amqp10.performatives import (
 )
 from leveret.testing import cluster
 from tests.protocols.amqp10.talk import Client, join
-from tests.protocols.amqp10.test_outcomes import QUORUM, declare, facts, receiving
+from tests.support.amqp10.outcomes import QUORUM, declare, facts, receiving
 
 
 @pytest.fixture(autouse=True)
