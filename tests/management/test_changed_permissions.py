@@ -81,7 +81,13 @@ async def test_the_owner_is_told_if_no_user_may_read_a_result(autojump_clock) ->
             await here.controls[1].invoke(SUPERUSER, "show_call", {"vhost": "/", "id": result.id})
 
 
-async def test_deleting_a_call_ends_its_chord_whoever_may_read_that(autojump_clock) -> None:
+@pytest.mark.parametrize(
+    ("exchange", "write", "is_kept"),
+    [("", "", False), ("own", "", False), ("own", ".*", False), ("own", "^own$", True)],
+)
+async def test_a_dropped_call_ends_its_chord_unless_it_may_be_forged(
+    autojump_clock, exchange, write, is_kept
+) -> None:
     properties, _ = call_message("mail", "7", [], {}, origin="", reply_to=RESULT_STREAM)
     properties.headers["group"] = "8"
     body = json.dumps([[], {}, {"chord": {"task": "report"}}]).encode()
@@ -93,11 +99,13 @@ async def test_deleting_a_call_ends_its_chord_whoever_may_read_that(autojump_clo
     ):
         for queue in "own", f"{CHORD_QUEUE_PREFIX}8":
             await channel.declare_queue(queue)
-        await channel.publish(body, "own", properties=properties)
-        ada = await add_user(here.api, "ada", "", "", "^own$")
+        await channel.declare_exchange("own", "direct")
+        await channel.bind_queue("own", "own", "own")
+        await channel.publish(body, "own", exchange=exchange, properties=properties)
+        ada = await add_user(here.api, "ada", "", write, "^own$")
         deleted = await ada.call("POST", "/api/queues/%2F/own/discard", {"sequences": [1]})
         await trio.sleep(5)
         chord = await here.api.call("GET", f"/api/queues/%2F/{CHORD_QUEUE_PREFIX}8")
 
     assert {"messages": 1} == deleted.fields
-    assert 404 == chord.status
+    assert is_kept == (200 == chord.status)

@@ -444,6 +444,21 @@ class AccessControl:
         if permission is None or not self._compiled_permission(permission).allows(right, name):
             raise ResourceRefused(_refusal_text(user, Question(kind, vhost, name, right)))
 
+    def writers_reach_all_queues(self, vhost: str, exchange: str) -> bool:
+        """Return whether all who may publish to an exchange may also use the default exchange.
+
+        The permissions of an outside back end can't be listed, so they leave a doubt.
+        """
+        if not exchange:
+            return True
+        if any(link.authorizer is not None for link in self.chain):
+            return False
+        permissions = (one for one in self._model.permissions() if one.vhost == vhost)
+        return all(
+            rules.allows("write", "amq.default") or not rules.allows("write", exchange)
+            for rules in map(self._compiled_permission, permissions)
+        )
+
     def check_topic(
         self,
         user: Subject,

@@ -27,16 +27,25 @@ class DroppedCall(NamedTuple):
 
 
 def read_dropped_call(
-    context: JobContext, vhost: str, uid: int, header: bytes, read: Callable[[], Record]
+    context: JobContext,
+    vhost: str,
+    uid: int,
+    header: bytes,
+    read: Callable[[], Record],
+    is_trusted: Callable[[str], bool],
 ) -> DroppedCall | None:
     """Return the call in a message that queue `uid` has dropped, if it is one.
 
     header: as it was read without a checksum.
     read: returns the whole message, verified.
+    is_trusted: whether the publishers of an exchange could store results themselves. Otherwise, a
+        message could be forged to end the calls of others.
     """
     if read_call(header, lambda: bytes(read().body)) is None:
         return None
     record = read()
+    if not is_trusted(record.exchange):
+        return None
     body = bytes(record.body)
     if (call := read_call(record.header, lambda: body)) is None:
         return None

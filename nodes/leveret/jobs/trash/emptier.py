@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from typing import Final
 
@@ -98,6 +98,8 @@ class _Step:
         self._sequences: list[int] = []
         self._calls: list[DroppedCall] = []
         self._call_bytes = 0
+        access = context.services.access
+        self._is_trusted = cache(partial(access.writers_reach_all_queues, trash.vhost))
 
     async def run(self) -> int:
         trash = self._trash
@@ -159,6 +161,7 @@ class _Step:
             source_uid(self._trash.uid),
             header,
             lambda: Record(read_record(self._log, location)),
+            self._is_trusted,
         )
         if call is not None:
             self._calls.append(call)
