@@ -13,11 +13,15 @@ import greenlet
 import trio
 
 from leveret.client.sockets import DISCONNECT_ERRORS, HOSTS_IN_MEMORY
+from leveret.tasks.support.async_bridge import await_future
 from leveret.testing.settings import AMQP_PORT
 
 
 class LoopLink:
     """Stands in for the blocking transport. It waits in trio, so that a seed is repeatable."""
+
+    is_reconnecting = False
+    blocked = None
 
     def __init__(self, transport):
         self._transport = transport
@@ -42,6 +46,11 @@ class LoopLink:
 
     def run_operation(self, operation):
         return self._wait(self._transport.run_operation(operation))
+
+    run_on_idle_channel = run_operation
+
+    def poll(self, task_ids):
+        return self._wait(await_future(self._transport.start_poll(task_ids, lambda found: found)))
 
     def send(self, batch):
         self._wait(self._transport.send(batch))
