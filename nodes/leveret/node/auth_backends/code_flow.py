@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from typing import Final
 
 import msgspec
 
@@ -17,6 +18,8 @@ from leveret.node.configuration.auth_sections import OAuth2Section, is_protected
 from .openid_provider import Endpoints, OpenIdProvider
 from .remote import ProviderError
 from .web import basic_credentials, with_query
+
+_SECRET_METHODS: Final = ("client_secret_basic", "client_secret_post")
 
 
 class Tokens(msgspec.Struct):
@@ -37,6 +40,8 @@ class CodeFlow:
     def __init__(self, settings: OAuth2Section, provider: OpenIdProvider) -> None:
         self._settings = settings
         self._provider = provider
+        self._accepted_method = ""
+        """The way of sending the secret that has worked last."""
 
     async def authorization_url(self, redirect_uri: str, state: str, verifier: str) -> str:
         """Return the provider's page on which the user logs in."""
@@ -80,20 +85,43 @@ class CodeFlow:
         return found
 
     async def _request_tokens(self, fields: dict[str, str]) -> Tokens:
-        client_id = self._settings.client_id
-        secret = self._settings.client_secret
-        response = await self._provider.client.request(
-            (await self._endpoints()).token_endpoint,
-            {**dict(self._settings.client_parameters), **fields, "client_id": client_id},
-            authorization=basic_credentials(client_id, secret) if secret else "",
-        )
-        try:
-            tokens = msgspec.json.decode(response.body, type=Tokens)
-        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
-            tokens = Tokens()
-        if response.status == 200 and tokens.access_token:
-            return tokens
-        if tokens.error and response.status < 500:
+        endpoints = await self._endpoints()
+        for method in self._methods(endpoints):
+            status, tokens = await self._post(endpoints.token_endpoint, fields, method)
+            if status == 200 and tokens.access_token:
+                self._accepted_method = method
+                return tokens
+            if status not in {400, 401} or tokens.error == "invalid_grant":
+                break  # it isn't the client that was refused
+        if tokens.error and status < 500:
             reason = f"{tokens.error} {tokens.error_description}".strip()
             raise LoginRefused(f"the provider answered: {reason[:300]}")
-        raise ProviderError(f"the token endpoint sent status {response.status}, and no token")
+        raise ProviderError(f"the token endpoint sent status {status}, and no token")
+
+    def _methods(self, endpoints: Endpoints) -> list[str]:
+        """Return the ways to authenticate the client, the most promising one first.
+
+        A provider may list both ways to send a secret, and yet allow each client only one.
+        """
+        if not self._settings.client_secret:
+            return ["none"]
+        supported = endpoints.token_endpoint_auth_methods_supported or ()
+        methods = [one for one in _SECRET_METHODS if one in supported] or _SECRET_METHODS
+        return sorted(methods, key=lambda one: one != self._accepted_method)
+
+    async def _post(self, url: str, fields: dict[str, str], method: str) -> tuple[int, Tokens]:
+        """Ask for tokens, and name the client in only one way (RFC 6749, 2.3)."""
+        settings = self._settings
+        form = {**dict(settings.client_parameters), **fields}
+        authorization = ""
+        if method == "client_secret_basic":
+            authorization = basic_credentials(settings.client_id, settings.client_secret)
+        else:
+            form["client_id"] = settings.client_id
+        if method == "client_secret_post":
+            form["client_secret"] = settings.client_secret
+        response = await self._provider.client.request(url, form, authorization=authorization)
+        try:
+            return response.status, msgspec.json.decode(response.body, type=Tokens)
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
+            return response.status, Tokens()

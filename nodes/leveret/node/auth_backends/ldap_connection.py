@@ -149,6 +149,8 @@ class LdapConnection:
         present = sansldap.FilterPresent(attribute)
         entries = await self._search(entry, SearchScope.BASE, present, attribute)
         attributes = [found for one in entries for found in one.attributes]
+        if any(";range=" in found.name.lower() for found in attributes):
+            raise ProviderError(f"{self.url} sent only a part of the values of {attribute}")
         return [value.decode(errors="replace") for found in attributes for value in found.values]
 
     async def _search(

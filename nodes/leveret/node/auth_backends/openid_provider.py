@@ -35,6 +35,7 @@ class Endpoints(msgspec.Struct):
     authorization_endpoint: str = ""
     token_endpoint: str = ""
     end_session_endpoint: str = ""
+    token_endpoint_auth_methods_supported: list[str] | None = None
 
 
 class _KeySet(msgspec.Struct):
