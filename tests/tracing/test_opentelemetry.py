@@ -14,7 +14,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from leveret.client import Consumer, Producer, Properties, connect
-from leveret.client.tracing import destination_name, processing
+from leveret.client.tracing import attributes, destination_name, processing
 from leveret.node import span_export
 from leveret.tasks import App
 from leveret.tasks.protocol.routing import Exchange, Queue
@@ -165,6 +165,17 @@ async def test_destinations_follow_the_current_conventions_on_request(
     assert [f"send {destinations[0]}", f"process {destinations[1]}"] == [
         span.name for span in spans[:2]
     ]
+
+
+@pytest.mark.parametrize(("opt_in", "has_earlier"), [("messaging", False), ("messaging/dup", True)])
+def test_attributes_have_their_current_names_on_request(monkeypatch, opt_in, has_earlier):
+    monkeypatch.setenv("OTEL_SEMCONV_STABILITY_OPT_IN", opt_in)
+
+    found = attributes("send", "orders", "eu", Properties())
+
+    assert "rabbitmq" == found["messaging.system.name"]
+    assert "eu" == found["rabbitmq.destination.routing_key"]
+    assert has_earlier == ("messaging.system" in found)
 
 
 def test_a_destination_has_no_empty_or_repeated_parts(monkeypatch):

@@ -7,11 +7,11 @@ of the semantic conventions for messaging.
 
 from __future__ import annotations
 
-import os
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from leveret.amqp.properties import Properties
+from leveret.common.semantic_conventions import opt_ins, with_chosen_names
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Mapping
@@ -71,8 +71,7 @@ def destination_name(default: str, exchange: str, routing_key: str, queue: str =
         >>> destination_name("orders", "", "orders", "orders")
         'orders'
     """
-    categories = os.environ.get("OTEL_SEMCONV_STABILITY_OPT_IN", "").lower().split(",")
-    if {"messaging", "messaging/dup"}.isdisjoint(map(str.strip, categories)):
+    if not opt_ins():
         return default
     parts = exchange, routing_key, "" if queue == routing_key else queue
     return ":".join(filter(None, parts)) or "amq.default"
@@ -96,7 +95,7 @@ def attributes(
         "messaging.message.id": properties.message_id,
         "messaging.message.conversation_id": properties.correlation_id,
     }
-    return {name: value for name, value in candidates.items() if value}
+    return with_chosen_names({name: value for name, value in candidates.items() if value})
 
 
 def sent(exchange: str, routing_key: str, properties: Properties | None) -> Properties | None:

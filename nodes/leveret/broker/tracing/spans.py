@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from leveret.amqp.delivery import record_offsets
+from leveret.common.semantic_conventions import with_chosen_names
 from leveret.task_protocol.histories.names import is_history_queue
 
 from .archive import EventKind
@@ -117,6 +118,7 @@ class SpanCollector:
             "leveret.vhost": span.vhost,
             "leveret.outcome": span.outcome,
         }
+        attributes = with_chosen_names(attributes)
         is_error = span.outcome in _ERROR_KINDS
         if is_error:
             attributes["error.type"] = span.outcome
