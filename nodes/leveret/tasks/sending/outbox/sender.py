@@ -385,7 +385,8 @@ class OutboxSender:
                 "error is stored with it. Database: %s",
                 self.database,
             )
-            return {"call": text, "error": repr(printable(error))[:ERROR_LENGTH_MAX]}
+            # Like the call, the error is ASCII, because the column may be in latin1.
+            return {"call": text, "error": ascii(printable(error))[:ERROR_LENGTH_MAX]}
 
 
 def _ended(outcome: Outcome[_Attempt]) -> Future[Outcome[_Attempt]]:
