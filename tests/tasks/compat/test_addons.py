@@ -303,6 +303,40 @@ def test_sentry_gets_the_errors_of_a_step_and_of_a_run(sentry, project):
     assert [("ConnectionError", "charge"), ("KeyError", "order")] == errors()
 
 
+@pytest.mark.addon("Sentry")
+@pytest.mark.parametrize("integrations", ["[]", "[CeleryIntegration()]"])
+def test_sentry_gets_each_failure_once(sentry, project, integrations):
+    dsn, documents = sentry
+    project.define(
+        f"""
+        import sentry_sdk
+        from sentry_sdk.integrations.celery import CeleryIntegration
+        sentry_sdk.init(
+            dsn={dsn!r}, http_proxy="", auto_enabling_integrations=False,
+            integrations={integrations},
+        )
+        app = Celery("proj")
+
+        @app.task(throws=(KeyError,))
+        def fail(is_expected):
+            raise KeyError if is_expected else OverflowError
+
+        @app.task
+        def crash():
+            sentry_sdk.flush()
+            os._exit(1)
+        """,
+    )
+    project.start("worker", "-c", "1")
+    project.call("fail.delay(True); fail.delay(False); crash.delay()")
+
+    def errors():
+        return [one["exception"]["values"][-1]["type"] for one in documents if "exception" in one]
+
+    project.wait_until(lambda: "WorkerLostError" in errors())
+    assert ["OverflowError", "WorkerLostError"] == errors()
+
+
 @pytest.mark.addon("OpenTelemetry")
 def test_opentelemetry_follows_a_trace_and_ends_each_span(project, canvas):
     project.define(

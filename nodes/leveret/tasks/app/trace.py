@@ -17,7 +17,7 @@ from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
 from leveret.tasks.config.dialects import may_log_values
-from leveret.tasks.exceptions import Retry
+from leveret.tasks.exceptions import Retry, TimeLimitExceeded, WorkerLostError
 from leveret.tasks.execution.runner import (
     BlockingTask,
     Replaced,
@@ -27,6 +27,8 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.public_data import printable
+
+from . import sentry
 
 __all__ = ["build_tracer", "task_has_custom"]
 
@@ -119,9 +121,13 @@ def log_failure(
     request: Request, description: str, error: BaseException, traceback: str | None
 ) -> None:
     """Log that a task, or a step or run of a workflow, has failed for good."""
+    # A tracer has seen what was raised, and Sentry wouldn't recognise a copy from a child process.
+    is_traced = has_tracer() and not isinstance(error, TimeLimitExceeded | WorkerLostError)
     if (stand_in := _without_input(request, error)) is not None:
         error = stand_in
         traceback = "".join(format_exception(stand_in))
+    if not is_traced:
+        sentry.capture_failure(request, error)
     details: dict[str, Any] = {"description": description, "exc": repr(printable(error))}
     _log_task_event(
         logger, LOG_FAILURE, request, logging.ERROR, error, traceback=traceback, **details

@@ -32,7 +32,7 @@ from leveret.tasks.beat import Beat
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.execution import log_capture
+from leveret.tasks.execution import log_capture, thread_context
 from leveret.tasks.execution.async_library import ASYNCIO, TRIO
 from leveret.tasks.execution.kept_log import check_broker_keeps_logs
 from leveret.tasks.protocol.routing import Queue
@@ -261,6 +261,7 @@ class Worker(WorkerState):
         self._steps = None
         self.app.runs_tasks = True
         log_capture.install()
+        thread_context.install()
         self.queues = self.app.routes.consumed_queues(self.queues)  # handlers may have chosen
         if self.app.conf.worker_direct:
             self.queues.append(worker_direct(self.hostname))

@@ -31,7 +31,7 @@ from leveret.task_protocol.entries import NewEntries
 from leveret.tasks import signals, states
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import SoftTimeLimitExceeded
-from leveret.tasks.execution import follow_ups, log_capture
+from leveret.tasks.execution import follow_ups, log_capture, thread_context
 from leveret.tasks.execution.call_log import CallLog, Keep
 from leveret.tasks.execution.release import release_call
 from leveret.tasks.execution.runner import (
@@ -187,6 +187,7 @@ class _TaskLoop:
 
     def __init__(self, fd: int) -> None:
         log_capture.install()
+        thread_context.install()
         self.is_stop_due = False
         """Whether this process knows that its task is terminated."""
         self.errors: list[BaseException] = []
