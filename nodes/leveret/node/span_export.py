@@ -10,7 +10,7 @@ import msgspec
 import trio
 
 from leveret.broker.tracing.spans import SpanCollector
-from leveret.node.http_responses import RETRY_AFTER_MAX_S, retry_after_s
+from leveret.common.http_responses import RETRY_AFTER_MAX_S, retry_after_s
 
 from .configuration.sections import NodeConfig
 

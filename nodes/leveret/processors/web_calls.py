@@ -15,7 +15,7 @@ import trio
 
 from leveret.amqp.fields import Long
 from leveret.common.backoff import doubled
-from leveret.node.http_responses import RETRY_AFTER_MAX_S
+from leveret.common.http_responses import RETRY_AFTER_MAX_S
 
 from .allow_list_backend import AllowListBackend
 from .allowed_hosts import HostRefused

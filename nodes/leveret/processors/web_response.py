@@ -7,7 +7,7 @@ from email.message import Message
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.amqp.fields import Long
-from leveret.node.http_responses import decode_content, field_values, retry_after_s
+from leveret.common.http_responses import decode_content, field_values, retry_after_s
 
 from .messages import (
     JSON_CONTENT_TYPE,

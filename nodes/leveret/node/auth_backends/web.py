@@ -15,7 +15,7 @@ import httpcore2 as http
 import trio
 
 from leveret.node.configuration.auth_sections import ProviderSection
-from leveret.node.http_responses import decode_content
+from leveret.common.http_responses import decode_content
 from leveret.node.tls import ProviderContext
 
 from .remote import ProviderError, ProviderUnreachable
