@@ -332,8 +332,7 @@ def test_commands_accept_all_of_celerys_options(name):
         for root in (celery, cli)
     )
 
-    newer = {"--pool-start-method", "--enable-remote-control", "-n", "--hostname"}  # than 5.6
-    assert set() == {option for option in theirs if option.startswith("-")} - ours - newer
+    assert set() == {option for option in theirs if option.startswith("-")} - ours
 
 
 STEP = """

@@ -57,6 +57,22 @@ async def test_errbacks_get_what_their_arguments_are_for(tasks, notes, app, leve
         assert [(result.id, said) for said in ("7", "LookupError", "id")] == await all_of(notes)
 
 
+def test_only_the_open_parameters_of_an_errback_count(tasks, notes, app):
+    @app.task
+    def refund(task_id, order):
+        notes.append((task_id, order))
+
+    @app.task
+    def report(request, exc, traceback, order):
+        notes.append((request.id, order))
+
+    errbacks = [refund.s(1), refund.s(order=2), report.s(3), report.s(order=4)]
+
+    result = tasks["fail"].apply(link_error=errbacks)
+
+    assert [(result.id, order) for order in (1, 2, 3, 4)] == sorted(notes)
+
+
 def test_errbacks_are_called_eagerly_too(tasks, notes, app):
     errbacks = [tasks["told"].s(), tasks["told_id"].s(), tasks["bound"].s(order="7")]
 

@@ -97,6 +97,15 @@ def hangs_before(path):
 def dies():
     os._exit(7)
 
+@app.task(
+    bind=True, pool="processes", retry_on_worker_lost=True, reject_on_worker_lost=True,
+    max_retries=1, default_retry_delay=0,
+)
+def dies_until(self, retries):
+    if self.request.retries < retries:
+        os._exit(7)
+    return self.request.retries
+
 @app.task(pool="processes", reject_on_worker_lost=True)
 def dies_once(path):
     if not os.path.exists(path):
@@ -133,6 +142,9 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
             assert "hook" == hooks.read_text()  # only that of the second call
             with pytest.raises(WorkerLostError, match="exit code 7"):
                 await (await slow_farm.dies.send())
+            assert 1 == await (await slow_farm.dies_until.send(1))
+            with pytest.raises(WorkerLostError, match="exit code 7"):
+                await (await slow_farm.dies_until.send(2))
             told = []
             signals.task_failure.connect(
                 lambda **said: told.append(said), weak=False, dispatch_uid="lost"

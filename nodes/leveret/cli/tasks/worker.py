@@ -202,13 +202,26 @@ def worker(*, workdir: str | None, reload: bool, **options: Any) -> None:  # noq
     metavar="SECONDS",
     help="Longest time between two checks of the schedule.",
 )
+@click.option(
+    "--enable-remote-control/--no-enable-remote-control",
+    "remote_control",
+    help="Has no effect: a scheduler answers no ping.",
+)
+@click.option("-n", "--hostname", hidden=True)
 @daemon_options
-def beat_command(**options: Any) -> None:  # noqa: ANN401 - click has checked them
+def beat_command(*, remote_control: bool, **options: Any) -> None:  # noqa: ANN401 - click has checked them
     """Send the periodic tasks of an app when they are due.
 
     You can run several schedulers, also with `leveret worker -B`. Only one of them sends tasks, and
     another one takes over if it fails.
     """
+    del options["hostname"]  # in Celery, it is only the address for remote control
+    if remote_control:
+        click.echo(
+            "warning: --enable-remote-control has no effect, so remove any probe that pings this "
+            "scheduler. To survive a failure, run a second scheduler",
+            err=True,
+        )
     pid_path, log_path = start_daemon("beat")
     from leveret.cli.tasks.running import run_scheduler
 

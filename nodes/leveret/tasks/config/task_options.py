@@ -100,6 +100,11 @@ class TaskOptions:
     ] = None
     """Whether to run the task again if its process dies. None means that the setting
     `task_reject_on_worker_lost` applies."""
+    retry_on_worker_lost: Annotated[bool | None, TaskOption(_FLAG, "task_retry_on_worker_lost")] = (
+        None
+    )
+    """Whether to retry the task if its process dies. It overrides `reject_on_worker_lost`. None
+    means that the setting `task_retry_on_worker_lost` applies."""
     send_events: Annotated[bool, TaskOption(_FLAG)] = True
     """Whether a worker that sends events also sends them for this task."""
     apply_after_commit: Annotated[bool | None, TaskOption(_FLAG)] = None

@@ -10,6 +10,7 @@ import logging
 import math
 import traceback
 from contextlib import suppress
+from contextvars import ContextVar
 from copy import copy
 from dataclasses import replace
 from datetime import datetime
@@ -44,6 +45,7 @@ from leveret.tasks.execution.validation import CACHED_CONVERTERS_MAX, TypeConver
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.routing import Queue
 from leveret.tasks.sending.signature import Signature
+from leveret.tasks.support import hooks
 
 from . import outbox
 
@@ -304,34 +306,65 @@ def leveret_backends() -> list[LeveretBackend]:
     )
 
 
+_running: Final[ContextVar[Any]] = ContextVar("django_task_result", default=None)
+"""The result that the running call has given to `task_started`."""
+
+
 @shared_task(name=DJANGO_RUNNER, bind=True, track_started=True, typing=False)
 def run_django_task(self: Any, path: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Run a function that is decorated with Django's `@task`. Workers call this task."""
-    task = _as_enqueued(import_string(path), self.request.headers.get(ENQUEUED_HEADER))
+    result = _result_of(self.request, path, args, kwargs)
+    _running.set(result)
+    task = result.task
+    task_started.send(type(_backend_of(task)), task_result=result)
+    context = [TaskContext(task_result=result)] if task.takes_context else []
+    args, kwargs = _convert_arguments(task, args, kwargs)
+    return task.call(*context, *args, **kwargs)
+
+
+def _backend_of(task: Any) -> LeveretBackend:
     backend = task.get_backend()
-    if not isinstance(backend, LeveretBackend):  # an operator's call names no backend
-        backend = leveret_backends()[0]
-    result = backend._running_result(task, self.request, args, kwargs)
-    task_started.send(type(backend), task_result=result)
+    # An operator's call names no backend.
+    return backend if isinstance(backend, LeveretBackend) else leveret_backends()[0]
 
-    def finish(status: object) -> None:
-        object.__setattr__(result, "status", status)
-        object.__setattr__(result, "finished_at", _now())
-        task_finished.send(type(backend), task_result=result)
 
+def _result_of(request: Request, path: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    task = _as_enqueued(import_string(path), request.headers.get(ENQUEUED_HEADER))
+    return _backend_of(task)._running_result(task, request, args, kwargs)
+
+
+def _send_finished(request: Request, state: str, value: Any) -> None:
+    """Send `task_finished` for a call's final state. A function that returns may still fail."""
+    result = _running.get()
+    _running.set(None)
+    if result is None or result.id != request.id:  # the function's process may have been killed
+        try:
+            result = _result_of(request, *request.args)
+        except ImportError:  # that is why the call has failed
+            return
+    send = partial(
+        hooks.call, task_finished.send, type(_backend_of(result.task)), task_result=result
+    )
+    object.__setattr__(result, "finished_at", _now())
+    if state == states.SUCCESS:
+        object.__setattr__(result, "status", TaskResultStatus.SUCCESSFUL)
+        object.__setattr__(result, "_return_value", value)
+        send()
+        return
+    error: BaseException = value
+    object.__setattr__(result, "status", TaskResultStatus.FAILED)
+    class_path = f"{type(error).__module__}.{type(error).__qualname__}"
+    text = "".join(traceback.format_exception(error))
+    result.errors.append(TaskError(exception_class_path=class_path, traceback=text))
+    origin = error.__traceback__
     try:
-        context = [TaskContext(task_result=result)] if task.takes_context else []
-        args, kwargs = _convert_arguments(task, args, kwargs)
-        value = task.call(*context, *args, **kwargs)
-    except BaseException as error:
-        class_path = f"{type(error).__module__}.{type(error).__qualname__}"
-        text = "".join(traceback.format_exception(error))
-        result.errors.append(TaskError(exception_class_path=class_path, traceback=text))
-        finish(TaskResultStatus.FAILED)  # Django's own handler logs the current exception
-        raise
-    object.__setattr__(result, "_return_value", value)
-    finish(TaskResultStatus.SUCCESSFUL)
-    return value
+        raise error
+    except type(error):
+        error.__traceback__ = origin
+        send()  # Django's own handler logs the current exception
+
+
+run_django_task._on_final_state = _send_finished
 
 
 @lru_cache(CACHED_CONVERTERS_MAX)

@@ -91,6 +91,8 @@ class RunnableTask(TaskOptions, Generic[P, R, T]):  # noqa: UP046 - shared defau
     _batching: tuple[int, float] | None = None
     """The options `batch_size` and `batch_wait`. Programs have own attributes of those names."""
     _run_signature: inspect.Signature | None = None
+    _on_final_state: Callable[[Any, str, Any], None] | None = None
+    """Gets a call's final state, and its value or error. Unlike a hook, no project replaces it."""
     _last_valid_call_shape: tuple[object, ...] = ()
     """The argument count and keyword names of the last call that passed `check`."""
     _was_called_directly = False
@@ -298,17 +300,16 @@ class RunnableTask(TaskOptions, Generic[P, R, T]):  # noqa: UP046 - shared defau
         if errback["immutable"]:
             return False
         signature = signature_of(self.run)
-        if getattr(self.run, "__self__", None) is self or not hasattr(self, "__wrapped__"):
+
+        def accepts(*failure: None) -> bool:
             try:
-                signature.bind(None, *errback["args"], **errback["kwargs"])
+                signature.bind(*failure, *errback["args"], **errback["kwargs"])
             except TypeError:
-                return True
-            return False
-        kinds = [one.kind for one in signature.parameters.values()]
-        positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-        return (
-            inspect.Parameter.VAR_POSITIONAL in kinds or sum(one in positional for one in kinds) > 1
-        )
+                return False
+            return True
+
+        is_bound = getattr(self.run, "__self__", None) is self or not hasattr(self, "__wrapped__")
+        return not accepts(None) or (not is_bound and accepts(None, None, None))
 
     # Methods for use inside a running task
 

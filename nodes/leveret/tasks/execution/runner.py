@@ -21,6 +21,7 @@ from msgspec import Struct
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.locks import KEY_HEADER
 from leveret.tasks import signals, states
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import (
     Ignore,
     Reject,
@@ -30,6 +31,7 @@ from leveret.tasks.exceptions import (
     TaskRevokedError,
     TimeLimitExceeded,
     UnusableValue,
+    WorkerLostError,
 )
 from leveret.tasks.execution import hook_thread
 from leveret.tasks.protocol import serialization
@@ -413,9 +415,21 @@ def fail_externally(
 ) -> TaskResult:
     """Run the hooks and return the result for a task killed by a time limit or a crash."""
     with _CurrentTaskScope(task, request):
+        if isinstance(error, WorkerLostError) and not request._batch_calls:
+            error = _retry_lost_call(task, error)
         return _handle_exception(
             task, request, error, time.perf_counter(), may_autoretry=True, is_killed=True
         )
+
+
+def _retry_lost_call(task: AnyTask, error: WorkerLostError) -> Exception:
+    """Return a `Retry` if the task asks for one after a crash, and has one left. Else the error."""
+    try:
+        if resolve_option(task, "retry_on_worker_lost", task.app.conf):
+            task.retry(exc=error)
+    except Exception as raised:  # noqa: BLE001 - a Retry, or the error after the last try
+        return raised
+    return error
 
 
 def report_late_failure(task: AnyTask, request: Request, result: TaskResult) -> None:
@@ -430,6 +444,7 @@ def report_late_failure(task: AnyTask, request: Request, result: TaskResult) -> 
     with _CurrentTaskScope(task, request.copy(called_directly=True)):
         if text := _call_hook(request, task.on_failure, error, *call, info):
             log.error("task %s[%s] has failed,%s", request.task, request.id, text)
+        _announce_final_state(task, request, states.FAILURE, error)
         signals.task_failure.send(task, **_call_fields(request), **details)
 
 
@@ -482,6 +497,8 @@ def _handle_return(task: AnyTask, request: Request, value: object, started_at: f
     except (Exception, SystemExit) as error:  # noqa: BLE001 - logged
         if _is_hook_error(request, error):
             return _handle_exception(task, request, error, started_at)
+    if task._on_final_state is not None:
+        _announce_final_state(task, request, states.SUCCESS, value)
     if signals.task_success.receivers:
         signals.task_success.send(task, result=value, runtime=result.runtime_s)
     if request.chain or request.callbacks or request.chord:
@@ -518,6 +535,7 @@ def _clean_up_revoked(task: AnyTask, request: Request) -> None:
     error = TaskRevokedError("revoked")
     call = request.id, request.args, request.kwargs
     finishing_tasks[request.id] = states.REVOKED, error, None
+    _announce_final_state(task, request, states.REVOKED, error)
     if text := _call_hook(request, task.after_return, states.REVOKED, error, *call, None):
         log.error("task %s[%s] was revoked,%s", request.task, request.id, text)
     _finish(task, request, TaskResult(states.REVOKED, error), states.REVOKED)
@@ -589,6 +607,7 @@ def _handle_exception(
         result = TaskResult(states.RETRY, error, text, runtime_s, len(text))
         return finish(result, states.RETRY)
     finishing_tasks[request.id] = states.FAILURE, error, text
+    _announce_final_state(task, request, states.FAILURE, error)
     is_rejected = isinstance(error, Reject)  # a failure for the caller, but not for the hooks
     if not is_rejected:
         text += _call_hook(request, task.on_failure, error, *call, info)
@@ -612,6 +631,13 @@ def _call_hook(request: Request, hook: Callable[..., object], *args: object) -> 
         if error is not request.next_attempt:
             return f"\nand its hook raised:\n{traceback.format_exc()}"
     return ""
+
+
+def _announce_final_state(task: AnyTask, request: Request, state: str, value: object) -> None:
+    if (announce := task._on_final_state) and (
+        text := _call_hook(request, announce, request, state, value)
+    ):
+        log.error("task %s[%s] ended in the state %s,%s", request.task, request.id, state, text)
 
 
 def _pause_for_follow_ups(task: AnyTask, request: Request, result: TaskResult) -> None:

@@ -25,7 +25,7 @@ _PER_CALL: Final = frozenset({"time_limit", "soft_time_limit"})
 """The options of a task that would mean something else for many calls together."""
 _OF_MESSAGE: Final = (
     *("acks_late", "acks_on_failure", "acks_on_timeout", "acks_on_failure_or_timeout"),
-    *("reject_on_worker_lost", "keep_failed", "keep_logs"),
+    *("reject_on_worker_lost", "retry_on_worker_lost", "keep_failed", "keep_logs"),
 )
 """The options of a task for which a map's own message follows the settings."""
 

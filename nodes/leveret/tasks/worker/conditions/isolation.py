@@ -9,7 +9,7 @@ from contextlib import nullcontext
 import trio
 
 from leveret.task_protocol.work_reports import ISOLATED_TASK, WorkReport
-from leveret.tasks.exceptions import Reject, WorkerLostError
+from leveret.tasks.exceptions import Reject, Retry, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.worker.attempts.attempt import task_label
 from leveret.tasks.worker.attempts.decisions import Action
@@ -130,4 +130,4 @@ def _choose_places(start: Start) -> trio.CapacityLimiter | None:
 
 def _has_lost_process(result: TaskResult) -> bool:
     reason = result.value.reason if isinstance(result.value, Reject) else result.value
-    return isinstance(reason, WorkerLostError)
+    return isinstance(reason.exc if isinstance(reason, Retry) else reason, WorkerLostError)

@@ -220,7 +220,8 @@ class SlotRunner:
             before_call=claim.take if can_go_back else lambda: None,
             requeue_if_lost=in_child
             and facts.acks_late
-            and resolve_option(task, "reject_on_worker_lost", self._worker.app.conf),
+            and resolve_option(task, "reject_on_worker_lost", self._worker.app.conf)
+            and not resolve_option(task, "retry_on_worker_lost", self._worker.app.conf),
             in_child=in_child,
         )
         if hooks:
