@@ -14,8 +14,8 @@ from urllib.parse import quote_plus, urlencode, urlsplit
 import httpcore2 as http
 import trio
 
-from leveret.node.configuration.auth_sections import ProviderSection
 from leveret.common.http_responses import decode_content
+from leveret.node.configuration.auth_sections import ProviderSection
 from leveret.node.tls import ProviderContext
 
 from .remote import ProviderError, ProviderUnreachable
