@@ -493,7 +493,6 @@ def test_a_row_of_1_1_is_sent(app, shop, monkeypatch):
     sent = []
     monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
     monkeypatch.setattr(app._sender, "publish", lambda batch: sent.extend(requests_in(batch)))
-    monkeypatch.setattr("leveret.tasks.sending.outbox.sender.check_committed", lambda *_: None)
     with engine.begin() as connection:
         text = '{"task": "pack", "args": [1], "options": {"task_id": "7"}}'
         connection.execute(outbox.table.insert().values(call=text))
