@@ -303,5 +303,7 @@ class RunWriter:
             request.reply_to or "",
             request.correlation_id or request.id,
             self.app.conf.result_serializer,
+            # So it replaces the failure that its chain had before an earlier task was run again.
+            finished_attempt=0 if isinstance(request, Start) else None,
             run_headers=headers,
         )
