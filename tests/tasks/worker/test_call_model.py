@@ -10,7 +10,7 @@ from tests.tasks.kills import in_new_process
 
 pytestmark = pytest.mark.slow
 
-SEEDS_MAX = 12
+SEEDS_MAX = 4
 
 MISTAKES = {
     "an overflow skips the trash": (
@@ -20,6 +20,38 @@ MISTAKES = {
             'return reason != "maxlen" and reason in',
         ),
         2,
+        "each accepted call ends",
+    ),
+    "a revoke reaches only a job's last task": (
+        SourceEdit(
+            "leveret.tasks.sending.jobs:new_job_options",
+            "dialects.current.revokes_only_last_task",
+            "True",
+        ),
+        1,
+        "nothing starts after its revoke has returned",
+    ),
+    "a revoke spares a signature's run": (
+        SourceEdit(
+            "leveret.jobs.workflows.revoked_runs:cancel_revoked_runs",
+            "for id_ in request.ids",
+            "for id_ in ()",
+        ),
+        2,
+        "nothing starts after its revoke has returned",
+    ),
+    "a run's result leaves its chain's earlier failure": (
+        SourceEdit(
+            "leveret.tasks.workflows.writer:RunWriter._result_message",
+            "finished_attempt=0 if",
+            "finished_attempt=None if",
+        ),
+        3,
+        "a final state has a cause",
+    ),
+    "a deleted queue skips the trash": (
+        SourceEdit("leveret.broker.queue_trash:trash_deleted_queue", "log.submit(", "("),
+        3,
         "each accepted call ends",
     ),
 }
@@ -32,7 +64,7 @@ def no_unexpected_drops():
 
 
 def test_calls_follow_the_model():
-    in_new_process(check, [1, 2, 4])
+    in_new_process(check, range(1, 5))
 
 
 @pytest.mark.soak
