@@ -460,7 +460,8 @@ def test_invalid_unique_options_raise_in_the_caller(app, options, text):
         feed.delay("bob")
 
 
-def test_a_purge_frees_the_keys(app):
+def test_a_purge_frees_the_keys(app, leveret_drops):
+    leveret_drops.expect("purged", "celery", count=2)
     feed, _ = runs_of(app)
     app.conf.task_queues = [RoutedQueue("celery"), RoutedQueue("nobody-made-this-one-yet")]
 
