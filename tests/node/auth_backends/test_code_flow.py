@@ -9,7 +9,8 @@ from leveret.node.auth_backends.code_flow import CodeFlow
 from leveret.node.auth_backends.openid_provider import Endpoints
 from leveret.node.auth_backends.web import WebResponse
 
-BASIC, POST = "client_secret_basic", "client_secret_post"
+BASIC = "client_secret_basic"
+POST = "client_secret_post"
 
 
 @pytest.mark.parametrize(
