@@ -92,6 +92,11 @@ async def later(value):
 
 
 @task
+def unstorable():
+    return object()
+
+
+@task
 def fail():
     raise LookupError("no hare")
 
@@ -318,8 +323,12 @@ async def test_task_finished_has_the_value_or_the_error(leveret_worker, database
     async with leveret_worker(task_backends["default"].app):
         await finished(await in_thread(add.enqueue, 2, 3))
         await finished(await in_thread(fail.enqueue))
+        await in_thread(unstorable.enqueue)
+        with trio.fail_after(WITHIN_S):
+            while len(seen) < 3:  # noqa: ASYNC110 - the worker's thread appends
+                await trio.sleep(0.01)
 
-    assert [5, [LookupError]] == seen
+    assert [5, [LookupError], [TypeError]] == seen
 
 
 @pytest.mark.parametrize(
