@@ -14,7 +14,9 @@ from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.logs.spill import FOLDER, SPILL_BYTES_MIN, SpillStore
 from leveret.broker.queues.logs.transient import LocalTransientLog
 from leveret.broker.queues.replicated import commands
+from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.ranges import to_ranges
+from leveret.broker.queues.replicated.trash import trash_uid
 from tests.support.node.restarts import A, body, connected, consume, play, start, stop
 
 BUDGET = 256 << 10
@@ -28,8 +30,8 @@ def make_logs(count, free_bytes_min=0):
     ]
 
 
-def contents(log) -> dict[int, bytes]:
-    return {at: bytes(read_record(log, where)) for at, where in log.queue_state(7).live_from(1)}
+def contents(log, uid=7) -> dict[int, bytes]:
+    return {at: bytes(read_record(log, where)) for at, where in log.queue_state(uid).live_from(1)}
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -63,6 +65,28 @@ def test_memory_is_bounded_and_the_files_follow_the_live_messages(seed: int) -> 
     for log in logs:
         log.on_queue_deleted()
     assert not disk.list(FOLDER)
+
+
+@pytest.mark.parametrize("length", [0, 3, 100])
+def test_memory_and_files_are_bounded_while_the_trash_never_gets_empty(length: int) -> None:
+    def record(number):
+        return number.to_bytes(2) * 10_000
+
+    disk, (log,) = make_logs(1)
+    for number in range(1, 500):
+        log.submit(commands.enqueue(7, [record(number)]), id)
+        if (head := number - length) > 0:
+            log.submit(commands.drop(7, [(head, head)], encode_removal("maxlen"), "/"), id)
+        if head > 20:
+            oldest = commands.to_bounds([(head - 20, head - 20)])
+            log.submit(commands.EmptyTrash(trash_uid(7), oldest).encode(), id)
+            assert {at: record(at) for at in range(head - 19, head + 1)} == contents(
+                log, trash_uid(7)
+            )
+        assert log.entry_bytes <= 3 * BUDGET
+        assert disk.used_bytes() <= 2 * (length + 20) * 20_000 + 4 * BUDGET
+
+    assert {at: record(at) for at in range(500 - length, 500)} == contents(log)
 
 
 @pytest.mark.parametrize("free_bytes_min", [0, 2 * BUDGET])

@@ -153,8 +153,9 @@ class SpilledEntries:
         self._removed_bytes = 0
         """The size of the messages that were removed since the last round of compactions."""
         self.next_sequence = 1
-        self.is_pinned = False
-        """Whether the files must stay as they are, because the queue's trash may need them."""
+        self._trash: QueueState | None = None
+        self._pin = 0, 0
+        """The queue's first message at some moment, and the trash's next number at that moment."""
 
     def extend(self, read: Callable[[int], EntryView]) -> int | None:
         """Write the next messages to a file. Return their last entry, or None if there are none."""
@@ -188,12 +189,17 @@ class SpilledEntries:
         )
         self._discard(to_ranges(lost))
 
-    def reclaim(self) -> None:
-        """Free the space of removed messages. Call it after each command."""
-        if self.is_pinned:
-            return
+    def reclaim(self, trash: QueueState | None) -> None:
+        """Free the space of removed messages, unless the trash has them. Call it after commands."""
+        self._trash = trash
         state = self._state
         files = self._files
+        if trash is not None:  # It never gets empty if the queue drops messages all the time.
+            first, trash_stop = self._pin
+            if trash.first_sequence >= trash_stop:
+                self._drop(0, bisect_right(files, first, key=_stop_of))
+                self._pin = state.first_sequence, trash.next_sequence
+            return
         removed_bytes = self._live_bytes - state.size_bytes
         self._live_bytes = state.size_bytes
         if removed_bytes <= 0 or not files:
@@ -238,7 +244,7 @@ class SpilledEntries:
     def _compact(self, stop: int) -> None:
         """Replace the file that ends before message `stop`, if less than half of it is live."""
         at = bisect_left(self._files, stop, key=_stop_of)
-        if at == len(self._files) or self.is_pinned:
+        if at == len(self._files) or self._trash is not None:
             return
         file = self._files[at]
         needed = sum(PART_OVERHEAD_BYTES + one.size for _, one in self._live_in(file.sequences))

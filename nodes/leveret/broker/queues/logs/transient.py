@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
+from itertools import filterfalse, takewhile
 from typing import Final
 
 from leveret.broker.queues.interfaces import UNREACHABLE
@@ -23,6 +23,7 @@ from leveret.broker.queues.replicated.machine import (
     ShardMachine,
 )
 from leveret.broker.queues.replicated.state import QueueState, Range
+from leveret.broker.queues.replicated.trash import trash_uid
 from leveret.consensus import Command, Durability, LogDates
 from leveret.storage import EntryView
 
@@ -35,6 +36,8 @@ SWEEP_SLACK_BYTES: Final = 4 << 20
 """Entries without live messages are also freed once dead bytes exceed live bytes by this much.
 
 Counting entries isn't enough, because one entry may be large."""
+SPILL_TRASH_MAX: Final = 20_000
+"""Each move to a file lists the trash's entries, so it waits until a longer trash has shrunk."""
 EARLY_CONFIRMED_BYTES_MAX: Final = 64 << 20
 """The maximum size of the messages that were confirmed early and still wait for their home node."""
 
@@ -112,9 +115,9 @@ class LocalTransientLog:
         ):
             self._sweep_dead_entries()
         if self._spilled is not None:
-            self._spilled.reclaim()
+            self._spilled.reclaim(self._trash)
         added_bytes = self.entry_bytes - self._reported_bytes
-        if added_bytes >= SPILL_BYTES_MIN and self._spill_store is not None and not self._has_trash:
+        if added_bytes >= SPILL_BYTES_MIN and self._spill_store is not None:
             self._report_memory()
             self._spill_store.make_room(added_bytes)
         done(reply)
@@ -128,14 +131,14 @@ class LocalTransientLog:
         """The uid of the queue's trash, if there is one."""
         return self._machine.trashes
 
+    @property
+    def _trash(self) -> QueueState | None:
+        return self._machine.queues[trash_uid(self._uid)] if self._has_trash else None
+
     def _follow_trash(self) -> None:
-        """Move no entries while the trash has messages, because files hold only the queue's."""
         if self._has_trash == bool(self._machine.trashes):
             return
         self._has_trash = not self._has_trash
-        if self._spilled is not None:
-            self._spilled.is_pinned = self._has_trash
-        self._report_memory()
         self._on_trash(self)
         if self._is_deleted:
             self.on_queue_deleted()
@@ -170,12 +173,19 @@ class LocalTransientLog:
     def spill(self) -> None:
         """Move the oldest entries from memory to a file, or raise `OSError`."""
         assert self._spill_store is not None
+        trash = self._trash
+        if trash is not None and trash.live_count > SPILL_TRASH_MAX:
+            self._spill_store.report(self, 0)
+            return
         if self._spilled is None and (state := self.queue_state(self._uid)) is not None:
             self._spilled = SpilledEntries(self._spill_store, state, self._discard)
         last = (self._spilled and self._spilled.extend(self.read)) or self._index
-        for index in list(takewhile(last.__ge__, self._entries)):
+        kept = set(trash.live_entries() if trash else ())  # Files hold only the queue's messages.
+        for index in list(filterfalse(kept.__contains__, takewhile(last.__ge__, self._entries))):
             self.entry_bytes -= len(self._entries.pop(index))
         self._report_memory()
+        if last == self._index:  # The rest can't move, so the store must turn to other queues.
+            self._spill_store.report(self, 0)
 
     def on_queue_deleted(self) -> None:
         """Give the queue's files and its share of the memory back, once it has no trash."""
@@ -197,7 +207,7 @@ class LocalTransientLog:
     def _report_memory(self) -> None:
         self._reported_bytes = self.entry_bytes
         if self._spill_store is not None:
-            self._spill_store.report(self, 0 if self._has_trash else self.entry_bytes)
+            self._spill_store.report(self, self.entry_bytes)
 
     def _is_sweep_worth_it(self) -> bool:
         """Return whether enough messages were removed to make a sweep worthwhile."""
@@ -209,7 +219,8 @@ class LocalTransientLog:
             live_bytes = state.size_bytes
             live = state.live_count
             settled = _settled_count(state)
-        live_bytes += sum(self._machine.queues[uid].size_bytes for uid in self._machine.trashes)
+        if (trash := self._trash) is not None:
+            live_bytes += trash.size_bytes
         dead_bytes = self.entry_bytes - live_bytes
         worth_bytes = live_bytes + SWEEP_SLACK_BYTES
         return dead_bytes >= worth_bytes and (
@@ -221,8 +232,8 @@ class LocalTransientLog:
         state = self._machine.queues.get(self._uid)
         first = 0 if self._spilled is None else self._spilled.next_sequence
         needed = state.live_entries(first) if state else []
-        for uid in self._machine.trashes:
-            needed += self._machine.queues[uid].live_entries()
+        if (trash := self._trash) is not None:
+            needed += trash.live_entries()
         live = sorted(self._entries.keys() & needed)
         self._entries = {index: self._entries[index] for index in live}
         self.entry_bytes = sum(map(len, self._entries.values()))
