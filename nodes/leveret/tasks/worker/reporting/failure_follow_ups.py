@@ -38,7 +38,7 @@ from leveret.tasks.sending.chord_queue import (
     ChordQueue,
 )
 from leveret.tasks.sending.jobs import follower_options
-from leveret.tasks.sending.shared_body import consume_body, decode_body
+from leveret.tasks.sending.shared_body import RESUME_TASK, consume_body, decode_body
 from leveret.tasks.sending.signature import Signature, signature
 from leveret.tasks.support import tenants
 from leveret.tasks.support.public_data import printable
@@ -116,6 +116,8 @@ class FailurePropagator:
         return batch
 
     def _spread_of(self, call: ReceivedCall, result: TaskResult) -> _Spread:
+        if call.request.task == RESUME_TASK:  # It repeats another task's failure, in every run.
+            return _Spread()
         task = self._app.tasks.find(call.request.task)
         is_kept = result.is_failure and resolve_option(task, "keep_failed", self._app.conf)
         return _Spread(may_be_rerun=bool(is_kept))
