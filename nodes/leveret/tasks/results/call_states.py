@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 import os
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,7 +17,10 @@ from outcome import Outcome, Value
 
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.extensions.call_states import IDS_MAX, CallState, CallStates, GetCallStates
+from leveret.task_protocol import states
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report
+from leveret.task_protocol.results import TASK_NAME_HEADER
 from leveret.tasks.exceptions import OperationalError, UnknownCall
 from leveret.tasks.protocol.deadlines import RETRY_DELAY_S
 from leveret.tasks.protocol.operations import OperationChannel
@@ -161,7 +164,8 @@ class CallFinder:
                 self._results.cache.stop_expecting(id_)
         # A worker stores a state before it gives its call up, so this order misses neither.
         stored = await read_stored(channel, absent, newest=True)
-        search.absent = set(absent).difference(stored.by_key)
+        known = (id_ for id_, own in stored.by_key.items() if not _needs_call(own[-1].headers))
+        search.absent = set(absent).difference(known)
 
     def _is_all_sent(self) -> Generator[float, None, bool]:
         """Return whether no pipeline or outbox has any call. A row may hide the IDs in it."""
@@ -180,6 +184,16 @@ class CallFinder:
         while not shared.done():
             yield GATHER_S
         return shared.result()
+
+
+def _needs_call(headers: Mapping[str, object]) -> bool:
+    """Return whether a state only says that a call is under way, which a lost call leaves behind.
+
+    After a state of its own, a program may store the result from elsewhere.
+    """
+    report = Report.from_headers(headers)
+    is_of_call = TASK_NAME_HEADER in headers or bool(report.call_number)
+    return is_of_call and report.state in states.UNREADY_STATES | {states.SNOOZED}
 
 
 async def _ask(
