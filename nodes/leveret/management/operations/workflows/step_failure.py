@@ -11,6 +11,7 @@ from leveret.task_protocol.histories.records import StepClosed, StepError, StepF
 from leveret.task_protocol.histories.timeline import Event, timeline
 
 _CANCELLED_ALONE: Final = re.compile(r"\(step (.+?)\) was cancelled")
+_REVOKED: Final = "TaskRevokedError"
 
 
 class StepFailure(NamedTuple):
@@ -36,6 +37,12 @@ def find_step_failure(history: History) -> StepFailure | None:
     }
     # If `StepCancelled` has ended the run, the step that it names has failed.
     cancelled -= set(_CANCELLED_ALONE.findall(end.error + end.stack))
+    revoked = [one for one in ended if by_id[one.step_id].error.partition(":")[0] == _REVOKED]
+    # A step that the run has cancelled raises `Cancelled`. So this one was revoked or purged, and
+    # the parallel ones were cancelled after it.
+    if revoked and _REVOKED in end.error + end.stack:
+        began = history.steps[revoked[-1].step_id].after
+        cancelled.discard(next(one.step_id for one in revoked if one.position > began))
     last = next((one for one in reversed(ended) if one.step_id not in cancelled), None)
     if last is None:
         return None
