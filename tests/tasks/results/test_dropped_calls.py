@@ -10,11 +10,14 @@ from leveret.broker.queues.logs.shard import Shard
 from leveret.client import Properties, connect
 from leveret.jobs.lookup import look_up
 from leveret.jobs.revocations.confirmation import read_states
-from leveret.jobs.trash import emptier
+from leveret.jobs.trash import emptier, final_states
 from leveret.node.operations.errors import OperationError
+from leveret.node.operations.table import SUPERUSER
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX, RESULT_STREAM
+from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
 from leveret.tasks import chain, chord
-from leveret.tasks.exceptions import TaskRevokedError
+from leveret.tasks.exceptions import TaskRevokedError, UnknownCall
+from leveret.tasks.results.cache import describe_run, state_message
 from leveret.testing.tasks import worker
 from leveret.transport.formats import NEWEST_FORMAT, Format
 from tests.support.http_api import managed
@@ -270,6 +273,153 @@ async def test_a_purged_id_can_be_used_again_at_once(app, feed, leveret_drops):
             await feed.s().set(task_id="a").send()
         async with worker(app, here.cluster.url):
             assert "fed" == await app.AsyncResult("a")
+
+
+@pytest.mark.parametrize("is_chain", [False, True])
+@pytest.mark.parametrize("moment", ["before the search", "after the search"])
+async def test_a_later_call_does_not_get_the_state_of_a_purged_one(
+    app, feed, leveret_drops, monkeypatch, moment, is_chain
+):
+    async def call():
+        job = chain(feed.si(), feed.si()) if is_chain else feed.si()
+        await job.set(task_id="a").send()
+
+    async def store_late(*arguments):
+        if arguments[2]:
+            await is_sent.wait()
+        await store_messages(*arguments)
+
+    is_sent = trio.Event()
+    store_messages = final_states.store_messages
+    leveret_drops.expect("purged", "celery")
+    async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            await call()
+            if moment == "before the search":
+                with patch.object(emptier, "_is_being_purged", return_value=True):
+                    await channel.purge_queue("celery")
+                    app._results.cache.forget("a")  # as in another process
+                    await call()
+            else:
+                monkeypatch.setattr(final_states, "store_messages", store_late)
+                await channel.purge_queue("celery")
+                await trio.sleep(1)
+                with patch.object(final_states, "_announce_later_calls", create=True):
+                    await call()
+                    is_sent.set()
+                    await trio.sleep(1)
+            assert not await revoked(here, "a")
+        async with worker(app, here.cluster.url):
+            assert "fed" == await app.AsyncResult("a")
+
+
+async def test_a_later_call_of_another_process_is_pending(leveret_drops, monkeypatch):
+    async def send_first(*arguments):
+        if arguments[2] and later:
+            await send(channel, "a", **later.pop())
+        await store_messages(*arguments)
+
+    later = [{CALL_NUMBER_HEADER: 2}]
+    store_messages = final_states.store_messages
+    monkeypatch.setattr(final_states, "store_messages", send_first)
+    leveret_drops.expect("purged", "farm", count=2)
+    async with farm() as (here, channel):
+        await send(channel, "a", **{CALL_NUMBER_HEADER: 1})
+        await channel.purge_queue("farm")
+        assert not await revoked(here, "a")
+        assert 1 == await channel.purge_queue("farm")
+        assert {"a"} == await revoked(here, "a")
+
+
+async def test_a_callback_ends_with_the_last_call_that_leads_to_it(app, feed, leveret_drops):
+    def link(id_):
+        return feed.si().set(task_id=id_)
+
+    leveret_drops.expect("purged", "celery", count=5)
+    leveret_drops.expect("purged", "other")
+    ids = "own", "of chain", "of body", "shared"
+    async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            await feed.si().set(link=link("own")).send()
+            await chain(feed.si(), feed.si().set(link=link("of chain"))).send()
+            header = [feed.si(), feed.si().set(queue="idle")]
+            await chord(header, feed.si().set(link=link("of body"))).send()
+            await feed.si().set(link=link("shared")).send()
+            await feed.si().set(link=link("shared"), queue="other").send()
+            await feed.si().set(link=feed.si()).send()
+        await channel.purge_queue("celery")
+        assert {"own", "of chain", "of body"} == await revoked(here, *ids)
+        await channel.purge_queue("other")
+        assert set(ids) == await revoked(here, *ids)
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize("state", [None, "STARTED", "RETRY", "APPROVING"])
+@pytest.mark.parametrize("loss", ["deleted", "rejected"])
+async def test_a_wait_for_a_lost_call_ends(app, feed, leveret_drops, loss, state):
+    leveret_drops.expect(loss, "idle")
+    async with managed() as here, worker(app, here.cluster.url, queues=["celery"]):
+        id_ = (await feed.s().set(queue="idle").send()).id
+        async with connect(here.cluster.url) as one, one.channel() as channel:
+            held = await channel.get("idle")
+            if state:
+                headers = describe_run("feed", "fox", None)
+                report = state_message(
+                    TaskMeta(id_, state), RESULT_STREAM, id_, "json", run_headers=headers
+                )
+                await channel.publish(report.body, RESULT_STREAM, properties=report.properties)
+            if loss == "deleted":
+                await here.api.call("DELETE", "/api/queues/%2F/idle")
+            else:
+                await held.reject(requeue=False)
+        # After a custom state, a task may leave it to a program to store the result.
+        outcome = trio.move_on_after(90) if state == "APPROVING" else pytest.raises(UnknownCall)
+        with trio.fail_after(100), outcome:
+            await app.AsyncResult(id_)
+
+
+@pytest.mark.parametrize("shape", ["alone", "child", "cleaned up"])
+async def test_a_run_whose_step_was_purged_can_be_retried(app, feed, leveret_drops, shape):
+    @app.task(name="report", queue="reports")
+    async def report(): ...
+
+    @app.task(name="print", queue="printers")
+    async def print_(): ...
+
+    @app.workflow(name="child")
+    async def child(flow):
+        await flow.call(report)
+
+    @app.workflow(name="reporting")
+    async def reporting(flow):
+        try:
+            if shape == "parallel":
+                await flow.gather(flow.call(report), flow.call(print_))
+            else:
+                await flow.call(child if shape == "child" else report)
+        except TaskRevokedError:
+            if shape == "cleaned up":
+                await flow.call(feed)
+            raise
+        return "done"
+
+    leveret_drops.expect("purged", "reports")
+    async with managed() as here, worker(app, here.cluster.url, queues=["celery"]):
+        run = await reporting.start_async("1")
+        await trio.sleep(5)
+        await here.api.call("DELETE", "/api/queues/%2F/reports/contents")
+        await trio.sleep(10)
+        arguments = {"vhost": "/", "state": "failure", "action": "retry"}
+        batch = await here.controls[1].invoke(SUPERUSER, "run_batch", arguments)
+        if shape == "cleaned up":
+            assert (0, True) == (batch.changed, bool(batch.skipped))
+            return
+        assert 1 == batch.changed
+        async with worker(app, here.cluster.url, queues=["reports", "printers"]):
+            await trio.sleep(5)
+            assert "done" == await reporting.run(run.id)
 
 
 async def test_a_workflow_hears_that_its_step_was_purged(app, leveret_drops):

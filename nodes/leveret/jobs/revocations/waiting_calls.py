@@ -36,6 +36,7 @@ from leveret.task_protocol.call_keys import JOB_PREFIX, job_key
 from leveret.task_protocol.calls import Call
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
+from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.revocations import CALLED_AT_HEADER, revocation_id
 
 from .store import CallMarks, RevocationStore
@@ -54,6 +55,8 @@ class FoundCalls(Searched, msgspec.Struct):
     """The task's name, by the ID of each call that had a message."""
     times: dict[str, float] = {}
     """When each of them was made, if its message has the exact time. Of several, the latest."""
+    numbers: dict[str, int] = {}
+    """By each key that was found, the highest call number of its messages."""
     queues: dict[str, list[int]] = {}
     """The uids of the queues that have these messages."""
     holders: list[tuple[str, int | None]] = []
@@ -103,6 +106,8 @@ async def find_calls(
         found.returned_ids += reply.returned_ids
         for id_, called_s in reply.times.items():
             found.times[id_] = max(called_s, found.times.get(id_, 0))
+        for key, number in reply.numbers.items():
+            found.numbers[key] = max(number, found.numbers.get(key, 0))
         for id_, uids in reply.queues.items():
             found.queues.setdefault(id_, []).extend(uids)
         found.has_held_locks |= reply.has_held_locks
@@ -147,8 +152,8 @@ class _QueueSearch:
         self._is_limited = (features.max_length, features.max_length_bytes) != (None, None)
 
     async def visit(self, matches: list[Match], mode: Mode) -> None:
-        for message, call, _ in matches:
-            self._record(message, call)
+        for message, call, keys in matches:
+            self._record(message, call, keys)
         if mode == "release":
             await self._release(await self._without_later(matches))
 
@@ -157,7 +162,7 @@ class _QueueSearch:
         state = self._context.services.queue_state(self._queue.uid)
         return state.sessions.announced_digests() if state and state.sessions else set()
 
-    def _record(self, message: PeekedMessage, call: Call) -> None:
+    def _record(self, message: PeekedMessage, call: Call, keys: set[str]) -> None:
         found = self._found
         holder = message.holder
         found.names[call.id] = call.name
@@ -166,6 +171,9 @@ class _QueueSearch:
             and called_s < TIME_MAX_S
         ):
             found.times[call.id] = max(called_s, found.times.get(call.id, 0))
+        number = Report.from_headers(call.headers).call_number
+        for key in keys:
+            found.numbers[key] = max(number, found.numbers.get(key, 0))
         found.queues.setdefault(call.id, []).append(self._queue.uid)
         if call.run:
             found.step_ids.append(call.id)

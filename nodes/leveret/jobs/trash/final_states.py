@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import batched
@@ -17,12 +18,13 @@ from leveret.jobs.context import JobContext
 from leveret.jobs.publishing import store_messages
 from leveret.jobs.revocations.call_states import read_deciding
 from leveret.jobs.revocations.store import RevocationStore, read_newest
-from leveret.jobs.revocations.waiting_calls import find_calls
+from leveret.jobs.revocations.waiting_calls import FoundCalls, find_calls
 from leveret.jobs.workflows.history import is_run
 from leveret.jobs.workflows.revoked_steps import revoked_record
 from leveret.node.operations.catalog_access import change_catalog_batch
 from leveret.node.operations.errors import OperationError
 from leveret.task_protocol import names, states
+from leveret.task_protocol.call_keys import follower_key
 from leveret.task_protocol.calls import Call
 from leveret.task_protocol.entries import CLOSED, record_key
 from leveret.task_protocol.histories import wire
@@ -33,7 +35,9 @@ from leveret.task_protocol.results import (
     CALL_NUMBER_HEADER,
     FILTER_VALUE_HEADER,
     REUSABLE_HEADER,
+    TaskMeta,
     revoked_message,
+    state_properties,
 )
 
 from .dropped_call import DroppedCall
@@ -59,27 +63,40 @@ async def end_calls(context: JobContext, vhost: str, dropped: Sequence[DroppedCa
     ]
     await _delete_queues(context, vhost, [*ended, *failures])
     successors = {call.id: call for one in ended for call in one.successors.calls}
-    for calls in batched(successors.values(), STEP_CALLS, strict=False):
-        await _store_revoked(context, vhost, calls, await _read_open(context, vhost, calls))
+    bodies = {call.id: call for one in ended for call in one.successors.chord_bodies}
+    for calls in batched((successors | bodies).values(), STEP_CALLS, strict=False):
+        # Another call may have the same callback, or a later chain the same ID.
+        shareable = [call.id for call in calls if call.id not in bodies]
+        open_calls = await _read_open(context, vhost, calls, unless_following=shareable)
+        await _store_revoked(context, vhost, calls, open_calls)
     await _store_revoked(context, vhost, [one.call for one in ended], stored)
+    numbered = [one.call.id for one in dropped if _number_of(one.call)]
+    await _announce_later_calls(context, vhost, numbered)
+
+
+async def _find(context: JobContext, vhost: str, keys: Collection[str]) -> FoundCalls:
+    found = await find_calls(context, vhost, keys, "find")
+    if not found.is_complete:
+        raise OperationError("unavailable", "not all nodes have searched their queues")
+    return found
 
 
 async def _read_open(
-    context: JobContext, vhost: str, calls: Collection[Call]
+    context: JobContext, vhost: str, calls: Collection[Call], unless_following: Collection[str] = ()
 ) -> dict[str, Report | None]:
     """Return the states of those calls that have no message, and no result of a run.
 
     A call that is REVOKED counts, because what waits for it ends only with its message.
+
+    unless_following: the IDs to leave out if they follow a call that still has a message.
     """
     ids = [call.id for call in calls]
     # The messages come first, because a worker stores a result before it lets go of the message.
-    found = await find_calls(context, vhost, ids, "find")
-    if not found.is_complete:
-        raise OperationError("unavailable", "not all nodes have searched their queues")
+    found = await _find(context, vhost, [*ids, *map(follower_key, unless_following)])
     deciding = await read_deciding(context, vhost, ids)
     open_calls: dict[str, Report | None] = {}
     async for call in paced(calls):
-        if call.id in found.names:
+        if call.id in found.names or follower_key(call.id) in found.numbers:
             continue
         if call.id not in deciding:
             open_calls[call.id] = None
@@ -89,6 +106,23 @@ async def _read_open(
         if not is_replaced and (report.state == states.REVOKED or not report.is_final):
             open_calls[call.id] = report
     return open_calls
+
+
+async def _announce_later_calls(context: JobContext, vhost: str, ids: Collection[str]) -> None:
+    """Store PENDING for the calls that have taken these IDs just before REVOKED was stored.
+
+    Their callers have seen no state, and so have stored none.
+    """
+    numbers = (await _find(context, vhost, ids)).numbers
+    messages = []
+    for id_, stored in (await read_deciding(context, vhost, numbers)).items():
+        report = Report.from_headers(stored.headers or {})
+        number = _plausible(numbers[id_], context.services.now_ms())
+        if report.state == states.REVOKED and 0 < report.call_number < number:
+            headers = {CALL_NUMBER_HEADER: number}
+            properties = state_properties(id_, states.PENDING, "application/json", "utf-8", headers)
+            messages.append((properties, json.dumps(TaskMeta(id_).to_wire()).encode()))
+    await store_messages(context, vhost, messages, names.RESULT_STREAM)
 
 
 async def _delete_queues(context: JobContext, vhost: str, ended: Sequence[DroppedCall]) -> None:
@@ -139,7 +173,7 @@ def _revoked_message(call: Call, old: Report | None, now_ms: int) -> tuple[Prope
     properties, body = revoked_message(call.id, call.name)
     assert properties.headers is not None
     # With its number, the state doesn't hit a later call that is taking the ID right now.
-    number = min(_number_of(call), (now_ms + CLOCK_ERROR_MAX_MS) * 1000)
+    number = _plausible(_number_of(call), now_ms)
     if number := max(number, 0 if old is None else old.call_number):
         properties.headers[CALL_NUMBER_HEADER] = number
     if call.properties.reply_to != names.RESULT_STREAM:  # Celery's callers may use the ID again.
@@ -175,6 +209,10 @@ async def _delete_records(context: JobContext, vhost: str, calls: Iterable[Call]
             tombstone.headers = {FILTER_VALUE_HEADER: key, DELETE_HEADER: True}
             tombstones.append((tombstone, b""))
     await store_messages(context, vhost, tombstones, names.RESULT_STREAM)
+
+
+def _plausible(number: int, now_ms: int) -> int:
+    return min(number, (now_ms + CLOCK_ERROR_MAX_MS) * 1000)
 
 
 def _number_of(call: Call) -> int:

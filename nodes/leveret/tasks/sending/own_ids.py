@@ -205,6 +205,12 @@ class CallStart:
         await await_earlier_results(channel)
 
     def _find_earlier(self, stored: StoredMessages) -> None:
+        # An earlier call of this process may end at any moment, for example after a purge.
+        for id_ in self._numbers.keys() - stored.by_key.keys() - self._ignored_ids():
+            number = self._app._results.cache.meta(id_).call_number
+            if 0 < number < self._numbers[id_] and not is_generated_id(id_):
+                report = Report(states.PENDING, call_number=number)
+                self._earlier[id_] = _Earlier(report, is_call=True, reported_s=0)
         for id_, messages in stored.by_key.items():
             reader = ResultReader[Mapping[str, object]]()
             for message in messages:
@@ -216,6 +222,10 @@ class CallStart:
             )
             self._earlier[id_] = _Earlier(reader.current, is_call, _reported_s(reader.records[-1]))
 
+    def _ignored_ids(self) -> set[str]:
+        all_headers = (call.properties.headers or {} for call in self._calls)
+        return {str(one.get("id")) for one in all_headers if one.get("ignore_result")}
+
     async def _build_states(self, channel: OperationChannel) -> OutgoingBatch:
         revoked_times = await look_up(channel, self._earlier)
         conf = self._app.conf
@@ -224,7 +234,7 @@ class CallStart:
             one[CALLED_AT_HEADER] for one in call_headers if CALLED_AT_HEADER in one
         ]
         called_s = min(times) if times else self._app._sender.clock.call_time()
-        ignored_ids = {str(one.get("id")) for one in call_headers if one.get("ignore_result")}
+        ignored_ids = self._ignored_ids()
         batch = OutgoingBatch()
         for id_, earlier in self._earlier.items():
             number = self._numbers[id_]
