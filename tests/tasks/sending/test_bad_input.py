@@ -168,4 +168,4 @@ async def test_a_task_that_waits_is_told_from_one_that_never_was(
 
         assert result.exists()
         assert "PENDING" == result.state
-        assert not app.AsyncResult(new_id()).exists()
+        assert not await trio.to_thread.run_sync(app.AsyncResult(new_id()).exists)
