@@ -34,11 +34,14 @@ async def serve_call_states(context: JobContext, vhost: str, request: GetCallSta
     """Answer a client, whose permission the broker has checked."""
     ids = request.ids
     try:
-        messages = {}
-        if request.with_reasons:
-            messages = (await find_messages(context, vhost, ids, details=True)).by_id()
+        searched = await find_messages(
+            context, vhost, ids if request.with_reasons else (), details=True
+        )
+        messages = searched.by_id()
+        # Without its message, a waiting call would have no reason, like one that runs.
+        known = ids if searched.is_complete else list(messages)
         found = await read_call_states(
-            context, vhost, ids, messages.values(), has_tenants=request.has_tenants
+            context, vhost, known, messages.values(), has_tenants=request.has_tenants
         )
     except OperationError:
         found = {}
