@@ -314,6 +314,55 @@ async def test_a_later_call_does_not_get_the_state_of_a_purged_one(
             assert "fed" == await app.AsyncResult("a")
 
 
+@pytest.mark.parametrize("is_sent_again", [False, True])
+async def test_a_later_chord_does_not_get_the_state_of_a_purged_one(
+    app, feed, leveret_drops, is_sent_again
+):
+    leveret_drops.expect("purged", "celery", count=1 + is_sent_again)
+    header = [feed.si(), feed.si().set(queue="celery" if is_sent_again else "idle")]
+    async with managed() as here, connect(here.cluster.url) as one, one.channel() as channel:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            await chord(header, feed.si().set(task_id="a")).send()
+            with patch.object(emptier, "_is_being_purged", return_value=True):
+                await channel.purge_queue("celery")
+                if is_sent_again:
+                    app._results.cache.forget("a")  # as in another process
+                    await chord(header, feed.si().set(task_id="a")).send()
+            assert is_sent_again != bool(await revoked(here, "a"))
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_a_dropped_copy_ends_a_call_only_if_no_worker_has_it(app, leveret_drops, is_running):
+    @app.task(name="early", acks_late=False, exchange="amq.fanout", routing_key="")
+    async def early():
+        await trio.sleep(20)
+
+    app.conf.task_track_called = True
+    leveret_drops.expect("purged", "farm")
+    async with farm() as (here, channel), worker(app, here.cluster.url):
+        await channel.bind_queue("farm", "amq.fanout")
+        await channel.declare_queue("taken")
+        await channel.bind_queue("celery" if is_running else "taken", "amq.fanout")
+        id_ = (await early.send()).id
+        await trio.sleep(1)
+        if not is_running:
+            await (await channel.get("taken")).ack()
+        await channel.purge_queue("farm")
+        assert is_running != bool(await revoked(here, id_))
+
+
+async def test_a_moved_call_ends_when_it_is_purged(leveret_drops):
+    leveret_drops.expect("purged", "parked")
+    async with farm() as (here, channel):
+        await channel.declare_queue("parked")
+        await send(channel, "a")
+        move = {"destination": "parked", "count": 1}
+        await here.api.call("POST", "/api/queues/%2F/farm/move", move)
+        assert 1 == await channel.purge_queue("parked")
+        assert {"a"} == await revoked(here, "a")
+
+
 async def test_a_later_call_of_another_process_is_pending(leveret_drops, monkeypatch):
     async def send_first(*arguments):
         if arguments[2] and later:

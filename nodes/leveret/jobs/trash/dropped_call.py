@@ -17,12 +17,14 @@ class DroppedCall(NamedTuple):
     """A call whose message was dropped.
 
     is_pending: whether it is known not to have ended, even if it has no stored state.
+    is_only_copy: False if another queue may have given the call to a worker.
     is_discarded_failure: whether an operator has removed it from the failed calls.
     """
 
     call: Call
     successors: Successors
     is_pending: bool
+    is_only_copy: bool
     is_discarded_failure: bool
 
 
@@ -60,12 +62,15 @@ def read_dropped_call(
         read_successors(call, body),
         # Other messages may be left from a call that ended so long ago that its result has expired.
         is_pending=is_only_copy and not has_failed and not _was_rejected(call),
+        is_only_copy=is_only_copy,
         is_discarded_failure=has_failed and (traits is None or bool(traits.keeps_failures_of)),
     )
 
 
 def _leads_to_others(context: JobContext, vhost: str, uid: int, record: Record, call: Call) -> bool:
     """Return whether a message's route leads to another queue, which may have run the call."""
+    if not record.exchange and "CC" not in call.headers:
+        return False  # It has gone to one queue. If that is another, somebody has moved it since.
     router = context.services.routers.router(vhost, record.exchange)
     queues = () if router is None else router.route(record.routing_key, lambda: dict(call.headers))
     if context.catalog.model.queue_by_uid(uid) is None:  # A worker may have declared it again.

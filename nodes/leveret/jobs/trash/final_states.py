@@ -14,7 +14,9 @@ from leveret.broker.key_records import is_held_by
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
+from leveret.jobs.calls.workers import ask_workers, have_all_answered
 from leveret.jobs.context import JobContext
+from leveret.jobs.lookup import look_up
 from leveret.jobs.publishing import store_messages
 from leveret.jobs.revocations.call_states import read_deciding
 from leveret.jobs.revocations.store import RevocationStore, read_newest
@@ -24,7 +26,7 @@ from leveret.jobs.workflows.revoked_steps import revoked_record
 from leveret.node.operations.catalog_access import change_catalog_batch
 from leveret.node.operations.errors import OperationError
 from leveret.task_protocol import names, states
-from leveret.task_protocol.call_keys import follower_key
+from leveret.task_protocol.call_keys import follower_key, group_key
 from leveret.task_protocol.calls import Call
 from leveret.task_protocol.entries import CLOSED, record_key
 from leveret.task_protocol.histories import wire
@@ -56,6 +58,11 @@ async def end_calls(context: JobContext, vhost: str, dropped: Sequence[DroppedCa
     failures = [one for one in dropped if one.is_discarded_failure]
     await _delete_records(context, vhost, [one.call for one in failures])
     stored = await _read_open(context, vhost, [one.call for one in dropped])
+    begun = {id_ for id_, report in stored.items() if report and not report.is_final}
+    if copies := [one.call for one in dropped if not one.is_only_copy and one.call.id in begun]:
+        for call in copies:
+            stored.pop(call.id, None)
+        stored |= await _read_open(context, vhost, await _without_held(context, vhost, copies))
     ended = [
         one
         for one in dropped
@@ -64,6 +71,8 @@ async def end_calls(context: JobContext, vhost: str, dropped: Sequence[DroppedCa
     await _delete_queues(context, vhost, [*ended, *failures])
     successors = {call.id: call for one in ended for call in one.successors.calls}
     bodies = {call.id: call for one in ended for call in one.successors.chord_bodies}
+    for id_ in await _find_reused_bodies(context, vhost, ended):
+        del bodies[id_]
     for calls in batched((successors | bodies).values(), STEP_CALLS, strict=False):
         # Another call may have the same callback, or a later chain the same ID.
         shareable = [call.id for call in calls if call.id not in bodies]
@@ -106,6 +115,31 @@ async def _read_open(
         if not is_replaced and (report.state == states.REVOKED or not report.is_final):
             open_calls[call.id] = report
     return open_calls
+
+
+async def _without_held(context: JobContext, vhost: str, calls: list[Call]) -> list[Call]:
+    """Return the calls that no worker has. One that acknowledges early leaves no message."""
+    answers = await ask_workers(context, vhost, [call.id for call in calls])
+    if not await have_all_answered(context, vhost, answers):
+        return []
+    held = {id_ for _, answer in filter(None, answers.values()) for id_ in answer.held}
+    return [call for call in calls if call.id not in held]
+
+
+async def _find_reused_bodies(
+    context: JobContext, vhost: str, ended: Sequence[DroppedCall]
+) -> list[str]:
+    """Return the IDs of chord bodies that now follow only the tasks of other jobs."""
+    parts = {
+        body.id: [key(id_) for id_ in one.successors.chords for key in (group_key, follower_key)]
+        for one in ended
+        for body in one.successors.chord_bodies
+        if _number_of(body)
+    }
+    keys = set(map(follower_key, parts)).union(*parts.values())
+    presences = await look_up(context, vhost, keys)
+    found = {key for key, presence in presences.items() if presence == "found"}
+    return [id_ for id_ in parts if follower_key(id_) in found and found.isdisjoint(parts[id_])]
 
 
 async def _announce_later_calls(context: JobContext, vhost: str, ids: Collection[str]) -> None:
