@@ -138,7 +138,7 @@ async def test_a_dead_letter_counts_if_it_will_move_on(arguments, expected):
         await trio.sleep(2)
 
         assert expected == await presence(here, "late")
-        assert "found" == await presence(here, "late", counts_parked=True)
+        assert "found" == await presence(here, "late", parked="dead letters")
 
 
 async def test_a_kept_failed_call_counts_on_request():
@@ -147,7 +147,8 @@ async def test_a_kept_failed_call_counts_on_request():
         await send(channel, failed_queue_name("jobs"), "failed")
 
         assert "absent" == await presence(here, "failed")
-        assert "found" == await presence(here, "failed", counts_parked=True)
+        assert "absent" == await presence(here, "failed", parked="dead letters")
+        assert "found" == await presence(here, "failed", parked="all")
 
 
 async def test_proving_an_absence_costs_the_same_beside_many_queues():

@@ -39,6 +39,12 @@ Presence = Literal["found", "absent", "unread"]
 
 "found" rests on a hash of 32 bits. Read the message with `search_node` to say more about a call.
 """
+Parked = Literal["none", "dead letters", "all"]
+"""Which of the calls count that only an operator can run again.
+
+These are the dead letters in a queue that has neither consumers nor a way out, and the kept failed
+calls.
+"""
 
 
 class FoundKeys(Searched, msgspec.Struct):
@@ -48,19 +54,16 @@ class FoundKeys(Searched, msgspec.Struct):
 
 
 async def look_up(
-    context: JobContext, vhost: str, keys: Collection[str], *, counts_parked: bool = False
+    context: JobContext, vhost: str, keys: Collection[str], *, parked: Parked = "none"
 ) -> dict[str, Presence]:
     """Return whether a call with each key is in a queue, or is known to be running.
 
     A worker that acknowledges early takes some seconds to announce a call, and only by its ID.
-
-    counts_parked: include the calls that only an operator can run again. These are the kept failed
-        calls, and the dead letters in a queue that has neither consumers nor a way out.
     """
     presences: dict[str, Presence] = dict.fromkeys(keys, "unread")
     for part in batched(list(presences), KEYS_PER_REQUEST, strict=False):
         questions = [(key,) for key in part]
-        found, absent = await _look_up_part(context, vhost, questions, counts_parked=counts_parked)
+        found, absent = await _look_up_part(context, vhost, questions, parked=parked)
         presences |= dict.fromkeys(found.intersection(part), "found")
         presences |= dict.fromkeys(absent, "absent")
     return presences
@@ -69,22 +72,25 @@ async def look_up(
 async def look_up_calls(
     context: JobContext, vhost: str, ids: Collection[str]
 ) -> dict[str, CallState]:
-    """Like `absent_calls`, for up to half of `KEYS_PER_REQUEST`, but say what was found."""
+    """Say what was found of each call, for up to half of `KEYS_PER_REQUEST`.
+
+    A dead letter counts, because its call may not have ended. A kept failed call has.
+    """
     questions = [(id_, follower_key(id_)) for id_ in ids]
-    found, absent = await _look_up_part(context, vhost, questions, counts_parked=False)
+    found, absent = await _look_up_part(context, vhost, questions, parked="dead letters")
     calls = {id_: CallState("absent" if id_ in absent else "unread") for id_ in ids}
     calls |= {id_: CallState("found", "task") for id_, key in questions if key in found}
     calls |= {id_: CallState("found") for id_ in ids if id_ in found}
     if HIDES_FOLLOWERS in found:
         others = [id_ for id_ in ids if calls[id_].presence == "unread"]
-        for id_, own in (await look_up(context, vhost, others)).items():
+        for id_, own in (await look_up(context, vhost, others, parked="dead letters")).items():
             calls[id_] = CallState("unproven" if own == "absent" else own)
     return calls
 
 
 async def absent_calls(context: JobContext, vhost: str, ids: Collection[str]) -> set[str]:
     """Return the calls that have no message, aren't running, and follow no call that has one."""
-    return await _absent(context, vhost, {id_: id_ for id_ in ids}, counts_parked=False)
+    return await _absent(context, vhost, {id_: id_ for id_ in ids}, parked="none")
 
 
 async def absent_groups(
@@ -92,7 +98,7 @@ async def absent_groups(
 ) -> set[str]:
     """Return the groups of which no member has a message, follows a call, or is known to run."""
     own_keys = {id_: group_key(id_) for id_ in ids}
-    absent = await _absent(context, vhost, own_keys, counts_parked=counts_parked)
+    absent = await _absent(context, vhost, own_keys, parked="all" if counts_parked else "none")
     async for lease in paced(list(context.catalog.model.bindings_from(vhost, LEASE_EXCHANGE))):
         if (report := WorkReport.from_key(lease.routing_key)) and report.kind == RUNNING_GROUP:
             absent.discard(report.id)
@@ -106,19 +112,19 @@ def leased_calls(context: JobContext, vhost: str) -> set[str]:
 
 
 async def _absent(
-    context: JobContext, vhost: str, own_keys: Mapping[str, str], *, counts_parked: bool
+    context: JobContext, vhost: str, own_keys: Mapping[str, str], *, parked: Parked
 ) -> set[str]:
     absent: set[str] = set()
     # Both keys of an ID need the same proof, because a follower becomes a call at any moment.
     for part in batched(own_keys, KEYS_PER_REQUEST // 2, strict=False):
         alternatives = [(own_keys[id_], follower_key(id_)) for id_ in part]
-        _, keys = await _look_up_part(context, vhost, alternatives, counts_parked=counts_parked)
+        _, keys = await _look_up_part(context, vhost, alternatives, parked=parked)
         absent.update(id_ for id_ in part if own_keys[id_] in keys)
     return absent
 
 
 async def _look_up_part(
-    context: JobContext, vhost: str, questions: Collection[tuple[str, ...]], *, counts_parked: bool
+    context: JobContext, vhost: str, questions: Collection[tuple[str, ...]], *, parked: Parked
 ) -> tuple[set[str], set[str]]:
     """Return the keys that were found, and those of the questions of which no key exists."""
     found = leased_calls(context, vhost)
@@ -134,7 +140,7 @@ async def _look_up_part(
             timeout_s=RPC_TIMEOUT_S,
             vhost=vhost,
             keys=list(keys),
-            counts_parked=counts_parked,
+            parked=parked,
             watch=watch,
         )
         is_complete = covers_all_queues(context, vhost, replies)
@@ -162,7 +168,7 @@ def _open_keys(questions: Collection[tuple[str, ...]], found: set[str]) -> set[s
 
 @node_operation("node find_call_keys")
 async def find_local_keys(
-    context: JobContext, vhost: str, keys: list[str], watch: str, *, counts_parked: bool
+    context: JobContext, vhost: str, keys: list[str], watch: str, *, parked: Parked
 ) -> FoundKeys:
     """Search the queues that this node leads.
 
@@ -175,12 +181,18 @@ async def find_local_keys(
     missing = set(keys) - found
 
     async def search(queue: Queue) -> None:
-        found.update(await context.calls.find_keys(queue, missing, counts_parked=counts_parked))
+        found.update(await context.calls.find_keys(queue, missing, counts_parked=parked != "none"))
         missing.difference_update(found)
 
     result = FoundKeys()
     await search_queues(
-        context, vhost, keys, result, search, timeout_s=SEARCH_TIMEOUT_S, with_failed=counts_parked
+        context,
+        vhost,
+        keys,
+        result,
+        search,
+        timeout_s=SEARCH_TIMEOUT_S,
+        with_failed=parked == "all",
     )
     result.keys = list(found)
     return result

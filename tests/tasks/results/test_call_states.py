@@ -116,6 +116,25 @@ async def test_a_forgotten_result_and_an_ignored_one_raise(app, nap, leveret_wor
                 await app.AsyncResult(id_)
 
 
+@pytest.mark.usefixtures("_virtual_time")
+async def test_a_dead_letter_is_awaited_until_it_is_moved_back(app, nap):
+    async with managed() as here, worker(app, here.cluster.url):
+        async with connect(here.cluster.url) as client, client.channel() as channel:
+            await channel.declare_queue("dead")
+        to_dead = {"message-ttl": 1, "dead-letter-exchange": "", "dead-letter-routing-key": "dead"}
+        await here.api.call(
+            "PUT", "/api/policies/%2F/brief", {"pattern": "^brief$", "definition": to_dead}
+        )
+        last = await (nap.si().set(queue="brief") | nap.si()).send()
+        for id_ in last.parent.id, last.id:
+            with pytest.raises(trio.TooSlowError), trio.fail_after(LONG_S):
+                await app.AsyncResult(id_)
+
+        await here.api.call("POST", "/api/queues/%2F/dead/move", {"destination": "celery"})
+        with trio.fail_after(LONG_S):
+            await last
+
+
 LATE_CALLS = {
     "countdown": lambda t: t["nap"].s().set(countdown=LONG_S),
     "running": lambda t: t["nap"].s(seconds=LONG_S),
