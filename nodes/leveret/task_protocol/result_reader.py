@@ -13,6 +13,7 @@ from . import states
 from .results import (
     CALL_NUMBER_HEADER,
     FINISHED_ATTEMPT_HEADER,
+    REOPENS_HEADER,
     REUSABLE_HEADER,
     STATE_HEADER,
     TaskMeta,
@@ -31,6 +32,8 @@ class Report(NamedTuple):
     """Whether the record follows Celery's rule, under which an ID is free until it succeeds."""
     call_number: int = 0
     """See `CALL_NUMBER_HEADER`. A record without one belongs to the latest call."""
+    reopens: bool = False
+    """See `REOPENS_HEADER`."""
 
     @classmethod
     def from_headers(cls, headers: Mapping[str, object]) -> Self:
@@ -43,12 +46,13 @@ class Report(NamedTuple):
             attempt if isinstance(attempt, int) else -1,
             REUSABLE_HEADER in headers or EXPIRY_HEADER in headers,
             number if isinstance(number, int) else 0,
+            REOPENS_HEADER in headers,
         )
 
     @classmethod
     def from_meta(cls, meta: TaskMeta) -> Self:
         """Return the report of a decoded record."""
-        return cls(meta.status, meta.attempt, meta.is_reusable, meta.call_number)
+        return cls(meta.status, meta.attempt, meta.is_reusable, meta.call_number, meta.reopens)
 
     @property
     def is_final(self) -> bool:
@@ -69,7 +73,7 @@ class Report(NamedTuple):
         Leveret's workers stop reporting progress once a call has ended, but Celery's don't. And an
         earlier call with the same ID may still be running.
         """
-        return self.is_final or self.is_reusable or bool(self.call_number)
+        return self.is_final or self.is_reusable or self.reopens or bool(self.call_number)
 
     def begins_call(self, old: Report) -> bool:
         """Return whether this record is of a later call than `old`.
@@ -104,7 +108,8 @@ class Report(NamedTuple):
             return False
         if not old.is_final:  # A caller's PENDING may arrive after its worker's states.
             return self.state != states.PENDING or self.is_reusable
-        if old.state == states.FAILURE and self.attempt > old.attempt:
+        is_reopened = self.reopens and old.attempt < 0  # An attempt's own failure stays.
+        if old.state == states.FAILURE and (self.attempt > old.attempt or is_reopened):
             return True
         # Celery's workers store REVOKED for any ID that is revoked, even after its end.
         is_new_run = self.is_reusable and self.state != states.REVOKED

@@ -34,6 +34,8 @@ RUNTIME_HEADER: Final = "told-runtime"
 """The header with the task's run time in seconds. Tools that list results show it."""
 REUSABLE_HEADER: Final = "told-reusable"
 """Marks the states of Celery's calls, whose ID may be used again until it succeeds."""
+REOPENS_HEADER: Final = "told-reopens"
+"""Marks the PENDING of a call that was skipped after a failure, and will now run after all."""
 CALL_NUMBER_HEADER: Final = "x-call-number"
 """In a call whose ID the program has chosen, and in its states: when the call was made, in
 microseconds since 1970. It tells apart the calls with one ID."""
@@ -68,6 +70,8 @@ class TaskMeta:
     """See `REUSABLE_HEADER`."""
     call_number: int = field(default=0, compare=False, kw_only=True, repr=False)
     """See `CALL_NUMBER_HEADER`. 0 if it is unknown."""
+    reopens: bool = field(default=False, compare=False, kw_only=True, repr=False)
+    """See `REOPENS_HEADER`."""
     is_unreadable: bool = field(default=False, compare=False, kw_only=True, repr=False)
     """Whether `result` is the error that decoding the real state has raised."""
     is_in_doubt: bool = field(default=False, compare=False, kw_only=True, repr=False)

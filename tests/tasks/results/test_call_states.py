@@ -130,7 +130,8 @@ async def test_a_dead_letter_is_awaited_until_it_is_moved_back(app, nap):
             with pytest.raises(trio.TooSlowError), trio.fail_after(LONG_S):
                 await app.AsyncResult(id_)
 
-        await here.api.call("POST", "/api/queues/%2F/dead/move", {"destination": "celery"})
+        move = {"destination": "celery", "count": 1}
+        assert (await here.api.call("POST", "/api/queues/%2F/dead/move", move)).status < 300
         with trio.fail_after(LONG_S):
             await last
 

@@ -1,6 +1,6 @@
 """The ID of a job's result revokes all of it, and a failed part that runs again lets it go on."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
@@ -226,6 +226,33 @@ async def test_a_chord_goes_on_once_all_its_failed_parts_have_run_again(
         assert 1 == shop.ran.count("c")
         assert 0 < errback_count == shop.ran.count("errback")
         assert [] == shop.chord_queues()
+
+
+RERUN_JOBS = {
+    "chain": lambda s: s.step("a") | s.late("b") | s.step("c"),
+    "chord": lambda s: chord([s.step("a"), s.step("x")], s.late("b") | s.step("c")),
+    "chain to a chord": lambda s: s.step("a") | chord([s.late("b"), s.step("x")], s.step("c")),
+}
+
+
+@pytest.mark.parametrize("end", ["SUCCESS", "FAILURE", "REVOKED"])
+@pytest.mark.parametrize("name", RERUN_JOBS)
+async def test_a_job_is_pending_again_once_its_rerun_has_succeeded(shop, name, end):
+    shop.broken = {"a"}
+    async with shop.open():
+        result = await RERUN_JOBS[name](shop).send()
+        await trio.sleep(2)
+        assert "FAILURE" == result.state
+        shop.broken = {"b"} if end == "FAILURE" else set()
+        await shop.failed_calls("rerun")
+        assert "PENDING" == result.state
+
+        if end == "REVOKED":
+            await shop.revoke(result.id)
+        with trio.fail_after(10 * WAIT_S), suppress(ConnectionError, ChordError, TaskRevokedError):
+            assert "c" == await result
+        shown = (await shop.here.api.call("GET", f"/api/tasks/%2F/{result.id}")).fields
+        assert end == result.state == shown["state"]
 
 
 @pytest.mark.parametrize("end", ["discarded", "revoked"])

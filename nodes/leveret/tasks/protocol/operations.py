@@ -125,6 +125,10 @@ class OperationChannel:
             topology = lowlevel.channel_core(self._channel).topology
             topology.forget(spec.ExchangeDeclare(exchange=mark))
 
+    async def delete_mark(self, mark: str) -> None:
+        """Undo `mark_queue`."""
+        await completed(self._channel.delete_exchange(mark))
+
     async def has_mark(self, mark: str) -> bool:
         """Return whether `mark_queue` has created this exchange. If not, the channel closes."""
         with suppress(NotFound, AccessRefused):

@@ -277,7 +277,8 @@ class Results:
             if not Report.from_headers(headers).is_final:
                 return None
             meta = unreadable_end(properties.correlation_id or "", error)  # or readers wait forever
-        _, meta.attempt, meta.is_reusable, meta.call_number = Report.from_headers(headers)
+        report = Report.from_headers(headers)
+        _, meta.attempt, meta.is_reusable, meta.call_number, meta.reopens = report
         return meta
 
     # Polls

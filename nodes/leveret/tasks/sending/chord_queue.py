@@ -242,6 +242,12 @@ class ChordQueue:
                 await channel.delete_queue(self.name)
         await channel.cancel(deliveries)
 
+    async def resume(self, round_: int) -> bool:
+        """Undo `suspend`, so that the next failure is passed on. Return whether it was needed."""
+        if is_suspended := await self._is_suspended(round_):
+            await self._on_new_channel(lambda new: new.delete_mark(self._mark(round_)))
+        return is_suspended
+
     async def _is_suspended(self, round_: int) -> bool:
         return await self._on_new_channel(lambda new: new.has_mark(self._mark(round_)))
 

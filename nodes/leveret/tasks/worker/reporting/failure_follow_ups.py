@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.ids import is_generated_id
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import CALL_NUMBER_HEADER
+from leveret.task_protocol.results import CALL_NUMBER_HEADER, REOPENS_HEADER
 from leveret.task_protocol.revocations import CALLED_AT_HEADER, JOBS_HEADER
 from leveret.tasks import states
 from leveret.tasks.config import dialects
@@ -115,6 +116,37 @@ class FailurePropagator:
             batch.messages.clear()  # there are no follow-ups
         return batch
 
+    async def reopen_chain(self, call: ReceivedCall) -> None:
+        """If a call that has succeeded is a rerun, take back the failure of its chain."""
+        if _is_rerun(call.request):
+            await self._reopen(call, call.request.chain or ())
+
+    async def reopen_chord_body(self, call: ReceivedCall, body: Mapping[str, Any]) -> None:
+        """If a rerun has completed a chord, take back the failure of its body."""
+        request = call.request
+        if request.chord is None or not _is_rerun(request):
+            return
+        queue = ChordQueue(self._transport, str(request.group))
+        round_ = self._round_of(request.chord, queue.group_id)
+        if round_ is not None and await queue.resume(round_):
+            await self._reopen(call, [body])
+
+    async def _reopen(self, call: ReceivedCall, skipped: Sequence[Any]) -> None:
+        """Make tasks PENDING before they are sent, so that this can't hide a new failure."""
+        app = self._app
+        batch = OutgoingBatch()
+        for one in skipped:
+            for leaf in leaf_tasks(signature(one, app=app)):
+                if leaf.id is not None and leaf.options.get("reply_to") == RESULT_STREAM:
+                    request = _unsent_request(leaf, leaf.id)
+                    request.ignore_result = leaf.options.get("ignore_result")
+                    task = app.tasks.find(leaf.task)
+                    batch.messages += state_messages(app, request, task, states.PENDING, None)
+        for outgoing in batch.messages:
+            (outgoing.properties.headers or {})[REOPENS_HEADER] = True
+        if batch.messages:
+            await self._publisher.send(call, batch)
+
     def _spread_of(self, call: ReceivedCall, result: TaskResult) -> _Spread:
         if call.request.task == RESUME_TASK:  # It repeats another task's failure, in every run.
             return _Spread()
@@ -180,15 +212,7 @@ class FailurePropagator:
         error = with_smaller_state(exception_to_dict(result.value), state_size)
         for leaf in leaves:
             if leaf.id is not None:
-                dropped = message.Request(
-                    task=leaf.task,
-                    id=leaf.id,
-                    correlation_id=leaf.id,
-                    reply_to=leaf.options.get("reply_to"),
-                    headers=dict(leaf.options.get("headers") or {}),
-                )
-                if CALL_NUMBER_HEADER in leaf.options:
-                    dropped.headers[CALL_NUMBER_HEADER] = leaf.options[CALL_NUMBER_HEADER]
+                dropped = _unsent_request(leaf, leaf.id)
                 stored = step_error_to_dict(result.value) if is_step(dropped) else error
                 batch.messages += state_messages(
                     self._app, dropped, None, result.state, stored, result.traceback
@@ -335,6 +359,30 @@ class FailurePropagator:
         if tenant and hasattr(self._app.Task, "get_tenant_databases"):
             run = tenants.selected(tenant, self._app.Task)(run)
         return await thread_pool.run_sync_in_thread(run) if is_inline or tenant else run()
+
+
+def _unsent_request(leaf: Signature, id_: str) -> Request:
+    """Return the request with which to report a state of a task that has no message."""
+    request = message.Request(
+        task=leaf.task,
+        id=id_,
+        correlation_id=id_,
+        reply_to=leaf.options.get("reply_to"),
+        headers=dict(leaf.options.get("headers") or {}),
+    )
+    if CALL_NUMBER_HEADER in leaf.options:
+        request.headers[CALL_NUMBER_HEADER] = leaf.options[CALL_NUMBER_HEADER]
+    return request
+
+
+def _is_rerun(request: Request) -> bool:
+    """Return whether this is the first delivery of a failed call that was sent again.
+
+    After an earlier delivery, its successors may have run and failed anew.
+    """
+    properties = request.message_properties
+    has_failed = properties is not None and FAILURE_HEADER in (properties.headers or ())
+    return has_failed and not request.delivery_info["redelivered"]
 
 
 def log_lost_follow_ups(request: Request, error: Exception) -> None:

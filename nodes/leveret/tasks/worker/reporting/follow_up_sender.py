@@ -89,6 +89,7 @@ class FollowUpSender:
         batch = OutgoingBatch()
         if request.callbacks or request.chain or request.added_to_chord:
             batch = await call.build(self._app, follow_ups.build_successors, result)
+            await self._failures.reopen_chain(call)
         if request.chord is not None and not (request.chain or request.added_to_chord):
             await self._submit_chord_part(call, result)
         return batch
@@ -149,6 +150,7 @@ class FollowUpSender:
             return
         build = partial(follow_ups.build_chord_body, body, header)
         batch = await call.build(self._app, build, result)
+        await self._failures.reopen_chord_body(call, body)
         await self._publisher.send_follow_ups(call, batch)
 
     def _next_attempt(self, request: Request, predicate: Retry) -> OutgoingBatch:
