@@ -77,6 +77,28 @@ async def test_every_return_is_a_failure_while_the_old_format_is_held(
         assert counts(await take(channel)) == (1, 1)
 
 
+async def test_priorities_wait_for_the_new_format(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(NodeQueueContext, "cluster_format", lambda _: 12)
+    async with cluster(1) as nodes, connect(nodes.url) as client, client.channel() as channel:
+        await channel.declare_queue("q", arguments=QUORUM)
+        await channel.publish(b"here", "q", properties=Properties(priority=0))
+        await channel.publish(b"as an old node stores it", "q")
+
+        assert (await take(channel)).body == b"here"
+
+
+async def test_a_republished_message_has_no_counts_of_its_earlier_life() -> None:
+    headers: Any = {"x-acquired-count": 5, "x-delivery-count": 3, "own": 1}
+    async with cluster(1) as nodes, connect(nodes.url) as client, client.channel() as channel:
+        await channel.declare_queue("q", arguments=QUORUM)
+        await channel.publish(b"body", "q", properties=Properties(headers=headers))
+        message = await take(channel)
+        await message.nack()
+
+        assert (message.body, message.properties.headers) == (b"body", {"own": 1})
+        assert counts(await take(channel)) == (1, None)
+
+
 async def test_a_closed_channel_is_a_failure_but_a_timeout_is_not() -> None:
     async with cluster(1) as nodes, connect(nodes.url) as client, client.channel() as channel:
         await channel.declare_queue("q", arguments=QUORUM | {"x-consumer-timeout": 1_000})

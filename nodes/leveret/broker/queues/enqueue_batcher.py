@@ -242,7 +242,9 @@ class EnqueueBatcher:
         if limit or has_attributes:
             margin_ms = self._context.clock_corrections.margin_ms
             now_ms = self._context.now_ms() if features.is_quorum else 0
-            checks.attributes = read_attributes(records, features, margin_ms, now_ms)
+            checks.attributes = read_attributes(
+                records, features, margin_ms, now_ms, cluster_format=self._context.cluster_format()
+            )
         return checks
 
     def _judge_each(

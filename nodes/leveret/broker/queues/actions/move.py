@@ -234,7 +234,7 @@ class _MoveTask:
         records = [bytes(leader.read_record(location)) for location in located]
         if leader.state.paused_groups is not None and any(map(turns_groups_on, records)):
             leader.submit(commands.SetGroups(self._destination.uid, []).encode(), lambda _: None)
-        attributes = read_attributes(records, features)
+        attributes = read_attributes(records, features, cluster_format=leader.cluster_format)
         attributes.clear_delays()
         attributes.add_margin(leader.clock_margin_ms)
         limit = (features.max_length, features.max_length_bytes)

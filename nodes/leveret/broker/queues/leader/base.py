@@ -119,6 +119,11 @@ class Leader(ABC):
         """How much longer a stored wait must be, because the nodes' clocks disagree."""
         return self._context.clock_corrections.margin_ms
 
+    @property
+    def cluster_format(self) -> int:
+        """The format that the nodes have agreed on."""
+        return self._context.cluster_format()
+
     def schedule_flush(self) -> None:
         """Schedule another flush of this leader."""
         tell(self._ref, ResumeWork())

@@ -8,12 +8,15 @@ Spec: docs/decisions/0007-redelivered-is-a-replicated-watermark.md.
 from __future__ import annotations
 
 import itertools
+import re
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.actors import tell
-from leveret.amqp.delivery import with_header
+from leveret.amqp.delivery import Record, record_offsets, with_header
+from leveret.amqp.editing import split_off_header
+from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long
 from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import SHARED_FLAG, stamp_of
@@ -43,6 +46,7 @@ if TYPE_CHECKING:
 
 DELIVERY_COUNT_HEADER: Final = "x-delivery-count"
 ACQUIRED_COUNT_HEADER: Final = "x-acquired-count"
+_COUNT_HEADERS: Final = re.compile(rb"x-(?:delivery|acquired)-count")
 
 _sequence_of = attrgetter("sequence")
 _redelivered_of = attrgetter("redelivered")
@@ -183,6 +187,7 @@ class Deliverer:
             or state.notes
             or state.retries
             or self._annotations.recent_notes
+            or (features.is_quorum and any(map(_has_counts, records)))
         ):
             stored = sum(map(len, records))
             self._add_headers(deliveries, records)
@@ -211,6 +216,8 @@ class Deliverer:
             records[:] = list(map(merged, map(_sequence_of, deliveries), records))
         if features.is_quorum:
             for at, (sequence, _, _) in enumerate(deliveries):
+                if _has_counts(records[at]):
+                    records[at] = _without_counts(records[at])
                 if count := state.requeue_counts.get(sequence, 0):
                     records[at] = with_header(records[at], ACQUIRED_COUNT_HEADER, Long(count))
                 if count := state.failure_count(sequence):
@@ -224,3 +231,18 @@ class Deliverer:
                 if groups.is_ordered(delivery.sequence):
                     token = Long(next(self.fencing_tokens))
                     records[at] = with_header(records[at], FENCING_TOKEN_HEADER, token)
+
+
+def _has_counts(data: bytes | memoryview) -> bool:
+    return _COUNT_HEADERS.search(data, *record_offsets(data)) is not None
+
+
+def _without_counts(data: bytes | memoryview) -> bytes | memoryview:
+    """Remove the counts of an earlier delivery, which a client has published again."""
+    record = Record(data)
+    try:
+        _, header = split_off_header(record.header, DELIVERY_COUNT_HEADER)
+        _, header = split_off_header(header, ACQUIRED_COUNT_HEADER)
+    except AmqpError:
+        return data
+    return record.with_other(header)

@@ -36,6 +36,7 @@ from leveret.broker.routing.delays import (
     delay_until,
     parse_delay,
 )
+from leveret.transport import Format
 
 from .admission import Kinds, MessageKind
 from .state import AttributeColumns
@@ -125,14 +126,22 @@ class MessageAttributes:
 
 
 def read_attributes(
-    records: Iterable[bytes], features: QueueFeatures, margin_ms: int = 0, now_ms: int = 0
+    records: Iterable[bytes],
+    features: QueueFeatures,
+    margin_ms: int = 0,
+    now_ms: int = 0,
+    *,
+    cluster_format: int = 0,
 ) -> MessageAttributes:
     """Extract the attributes of messages that arrive at a queue with `features`.
 
     now_ms: from when a delivery time is measured. With 0, it is ignored.
+    cluster_format: old nodes store no quorum priorities, so until they are gone, no node does.
     """
     attributes = MessageAttributes()
-    has_quorum_priorities = features.has_quorum_priorities
+    has_quorum_priorities = (
+        features.has_quorum_priorities and cluster_format >= Format.QUORUM_PRIORITIES
+    )
     for data in records:
         header_at, body_at = record_offsets(data)
         header = data[header_at:body_at]
