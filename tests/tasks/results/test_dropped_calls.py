@@ -254,6 +254,18 @@ async def test_a_purge_ends_chains_and_chords_and_frees_keys(
     assert not [name for name in names if name.startswith((CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX))]
 
 
+async def test_an_app_without_json_reads_that_its_call_was_dropped(app, feed, leveret_drops):
+    app.conf.update(accept_content=["msgpack"], task_serializer="msgpack")
+    app.conf.result_serializer = "msgpack"
+    leveret_drops.expect("purged", "celery")
+    async with farm() as (here, channel):
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            result = await feed.send()
+            await channel.purge_queue("celery")
+            await assert_revoked(result)
+
+
 async def test_a_running_call_outlives_its_queue(app, feed, leveret_drops):
     leveret_drops.expect("deleted", "celery")
     async with managed() as here, worker(app, here.cluster.url):

@@ -267,17 +267,21 @@ class Results:
         )
         properties = reply.properties
         headers = properties.headers or {}
+        report = Report.from_headers(headers)
         try:
             types = headers.get(TYPES_HEADER)
             meta = TaskMeta.from_wire(
                 serialization.decode(properties.content_type, reply.body, accept, types)
             )
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
-            log.warning("skipped a result, because it cannot be read: %r", error)
-            if not Report.from_headers(headers).is_final:
-                return None
-            meta = unreadable_end(properties.correlation_id or "", error)  # or readers wait forever
-        report = Report.from_headers(headers)
+            id_ = properties.correlation_id or ""
+            if report.state == states.REVOKED:  # Nodes write JSON, which the app may not accept.
+                meta = TaskMeta(id_, states.REVOKED, "revoked")
+            else:
+                log.warning("skipped a result, because it cannot be read: %r", error)
+                if not report.is_final:
+                    return None
+                meta = unreadable_end(id_, error)  # or readers wait forever
         _, meta.attempt, meta.is_reusable, meta.call_number, meta.reopens = report
         return meta
 
