@@ -211,6 +211,22 @@ async def test_a_frozen_signature_may_be_sent_later(app, nap, leveret_worker, ke
 
 
 @pytest.mark.usefixtures("_virtual_time")
+async def test_a_frozen_signature_that_was_sent_may_be_lost(app, nap, leveret_broker):
+    call = nap.s().set(queue="idle") | nap.s()
+    result = call.freeze()
+    async with (
+        worker(app, leveret_broker.url, queues=["celery"]),
+        connect(leveret_broker.url) as connection,
+        connection.channel() as channel,
+    ):
+        await call.send()
+        await (await channel.get("idle")).ack()
+        for lost in result.parent, result:
+            with trio.fail_after(LONG_S), pytest.raises(UnknownCall):
+                await lost
+
+
+@pytest.mark.usefixtures("_virtual_time")
 @pytest.mark.parametrize("doubt", ["outbox", "pipeline", "silent worker", "other worker"])
 async def test_only_a_proof_ends_a_wait(app, nap, leveret_broker, monkeypatch, questions, doubt):
     async with worker(app, leveret_broker.url), connect(leveret_broker.url) as connection:

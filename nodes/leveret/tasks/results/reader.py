@@ -34,6 +34,7 @@ from leveret.task_protocol.results import (
     TaskMeta,
     state_keep_header,
 )
+from leveret.task_protocol.revocations import JOBS_HEADER, job_ids
 from leveret.tasks import states
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.config.urls import (
@@ -229,10 +230,19 @@ class Results:
             self.cache.fail_waiters(error)
 
     def take_pending_states(self, confirmed: Iterable[OutgoingMessage]) -> None:
-        """Cache the states of calls just sent, which may be pushed only after their confirms."""
+        """Cache the states of calls just sent, which may be pushed only after their confirms.
+
+        From now on, the broker knows these calls, even if they were frozen.
+        """
         for outgoing in confirmed:
             properties = outgoing.properties
-            is_pending = (properties.headers or {}).get(STATE_HEADER) == states.PENDING
+            headers = properties.headers or {}
+            if "task" in headers:
+                self.cache.stop_expecting(properties.correlation_id or "")
+            if JOBS_HEADER in headers:
+                for id_ in job_ids(headers):
+                    self.cache.stop_expecting(id_)
+            is_pending = headers.get(STATE_HEADER) == states.PENDING
             if is_pending and self.is_pushed(properties.correlation_id or ""):
                 self.take_reply(outgoing)
 
