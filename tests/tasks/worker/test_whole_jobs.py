@@ -177,6 +177,25 @@ async def test_the_result_of_a_workflows_signature_cancels_its_run(shop, options
     assert ["first"] == shop.ran
 
 
+async def test_the_id_of_a_group_cancels_its_begun_runs(shop):
+    async with shop.open():
+        revoked = await group(shop.order.s(), shop.order.s()).send()
+        await group(shop.order.s(), shop.step("other")).send()
+        await shop.revoke(revoked.id)
+        await trio.sleep(2 * WAIT_S)
+
+    assert ["charged", "first", "first", "first", "other"] == sorted(shop.ran)
+
+
+async def test_a_result_cancels_a_run_that_has_another_id(shop):
+    async with shop.open():
+        call = shop.order.s().set(task_id="order-7", headers={"run-id": "tenant=fox:order-7"})
+        await shop.revoke((await call.send()).id)
+        await trio.sleep(2 * WAIT_S)
+
+    assert ["first"] == shop.ran
+
+
 @pytest.mark.parametrize("options", [{}, {"task_id": "order-7"}])
 async def test_a_run_that_is_revoked_on_its_way_never_begins(shop, options):
     async with shop.open():

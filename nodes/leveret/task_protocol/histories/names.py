@@ -26,6 +26,11 @@ def listing_exchange_name(workflow: str, state: str) -> str:
     return f"{QUEUE_PREFIX}{workflow}/{state.lower()}"
 
 
+def revoking_exchange_name(workflow: str) -> str:
+    """Return the name of the exchange that binds runs by the IDs that their names don't show."""
+    return f"{QUEUE_PREFIX}{workflow}/revocable"
+
+
 def child_cancel_id(key: str, name: str = "") -> str:
     """Return the ID of the record by which a parent cancels the child that has this key."""
     return f"{key}/{name or 'cancel'}"

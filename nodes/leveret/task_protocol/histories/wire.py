@@ -21,7 +21,7 @@ _STRING_HEADERS: Final = (
     *("run", "place", "name", "step", "epoch", "traceparent", "tenant"),
     *("qualname", "arguments", "key", "child", "reason", "ordered_group", "versions", "types"),
     *("values", "non_defaults", "borrowed_keys", "labels"),
-    *("fair_group", "limits", "parent_limits"),
+    *("fair_group", "limits", "parent_limits", "revocable_by"),
 )
 _INTEGER_HEADERS: Final = (
     "at_ms",
@@ -75,7 +75,7 @@ _WAKEUP_FIELDS: Final[_Fields] = {"start_id": _CORRELATION_ID, "due_ms": "due_ms
 _FIELDS_BY_TYPE: Final[dict[type[Record], _Fields]] = {
     records.Start: {
         **_same("traceparent", "tenant", "ordered_group", "labels"),
-        **_same("fair_group", "limits", "parent_limits", "expires_ms"),
+        **_same("fair_group", "limits", "parent_limits", "revocable_by", "expires_ms"),
         "deadline_ms": "due_ms",
         "has_begun": _Flag("after", 1),
     },

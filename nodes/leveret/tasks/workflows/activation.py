@@ -52,6 +52,7 @@ from leveret.task_protocol.histories.records import (
 )
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.revocations import revoking_ids
 from leveret.tasks import states
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.execution.runner import unstorable_result_error
@@ -59,6 +60,7 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.support import tenants
 from leveret.tasks.support.frames import clear_frames
 from leveret.tasks.transport.async_transport import AsyncTransport
+from leveret.tasks.transport.revocations import is_valid_id
 
 from . import kept_signals, messages, obsolete_output, progress
 from .address import RunAddress
@@ -448,7 +450,18 @@ class WorkflowActivation:
         if self._history.cancels or not self._is_before_begin:
             return False
         marks = json.loads(start.revocable_by or "{}")
+        if marks:  # first, so that a node finds this run if the check below misses a revocation
+            await self._bind_by(revoking_ids(start.id, marks))
         return await self._worker.is_revoked(Request(self._workflow.name, start.id, headers=marks))
+
+    async def _bind_by(self, ids: Sequence[str]) -> None:
+        """Let nodes find the run by these IDs. They find it by its own anyway."""
+        run = self._history_queue
+        exchange = names.revoking_exchange_name(self._workflow.name)
+        for id_ in dict.fromkeys(filter(is_valid_id, ids)):
+            if names.history_queue_name(self._workflow.name, id_) != run:
+                bind = spec.QueueBind(queue=run, exchange=exchange, routing_key=id_)
+                await self._lock.start_request(bind, spec.QueueBindOk)()
 
     @property
     def _ends_without_place(self) -> bool:

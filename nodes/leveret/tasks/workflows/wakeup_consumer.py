@@ -221,6 +221,8 @@ class WakeupConsumer:
         for state in run_states.LISTED_STATES:
             name = names.listing_exchange_name(self._workflow.name, state)
             await self._transport.channel.declare_exchange(name, "fanout", internal=True)
+        name = names.revoking_exchange_name(self._workflow.name)
+        await self._transport.channel.declare_exchange(name, "direct", internal=True)
 
     async def _cancel_when_stopped(self, scope: trio.CancelScope) -> None:
         await self._stop.wait()
