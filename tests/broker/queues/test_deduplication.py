@@ -207,8 +207,8 @@ def test_a_snapshot_has_publishers_only_once_there_are_some() -> None:
 
 
 def test_a_snapshot_in_a_newer_format_is_refused() -> None:
-    with pytest.raises(NewerFormat, match="has format 14, but the newest supported format is 13"):
-        ShardMachine().restore(msgpack.packb([14, [], []]))
+    with pytest.raises(NewerFormat, match="has format 15, but the newest supported format is 14"):
+        ShardMachine().restore(msgpack.packb([15, [], []]))
 
 
 # What a client says
