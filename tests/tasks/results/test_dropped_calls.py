@@ -21,6 +21,7 @@ from leveret.tasks.results.cache import describe_run, state_message
 from leveret.testing.tasks import worker
 from leveret.transport.formats import NEWEST_FORMAT, Format
 from tests.support.http_api import managed
+from tests.tasks.kills import Life
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 DEAD_END = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "nowhere"}
@@ -501,3 +502,24 @@ async def test_a_workflow_hears_that_its_step_was_purged(app, leveret_drops):
         await here.api.call("DELETE", "/api/queues/%2F/reports/contents")
         with trio.fail_after(10):
             assert "gave up" == await run
+
+
+async def test_a_deleted_queue_spares_the_call_of_a_worker_that_is_cut_off(
+    app, feed, leveret_drops
+):
+    leveret_drops.expect("deleted", "celery")
+    async with managed() as here, trio.open_nursery() as nursery:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            life = Life(app)
+            await nursery.start(life.run)
+            result = await feed.send(10)
+            await trio.sleep(1)
+            reconnect = life.cut_off()
+            await trio.sleep(1)
+            await here.api.call("DELETE", "/api/queues/%2F/celery")
+            await trio.sleep(2)
+            reconnect()
+
+            assert "fed" == await result
+            life.stop()

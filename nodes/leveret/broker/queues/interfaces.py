@@ -309,7 +309,7 @@ class LeaderStatus(Protocol):
         """Return the numbers of the messages that aren't ready, by state."""
 
     def list_in_use(self) -> list[int]:
-        """Return the messages that connected consumers have, or have finished."""
+        """Return the messages that consumers have, even if away, or have finished."""
 
     @property
     def is_idle(self) -> bool:

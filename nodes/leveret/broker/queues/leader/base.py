@@ -202,7 +202,7 @@ class Leader(ABC):
         return {}
 
     def list_in_use(self) -> list[int]:
-        """Return the messages that connected consumers have, or have finished."""
+        """Return the messages that consumers have, even if away, or have finished."""
         return []
 
     def wait_for_leases(self, nodes: Collection[int]) -> None:

@@ -375,7 +375,7 @@ class QueueLeader(Leader):
         return counts | {"settling": max(unready - sum(counts.values()), 0)}
 
     def list_in_use(self) -> list[int]:
-        """Return the messages that connected consumers have, or have finished."""
+        """Return the messages that consumers have, even if away, or have finished."""
         return self.messages.list_in_use()
 
     def check_invariants(self) -> None:

@@ -304,9 +304,8 @@ class MessageTracker:
         return sorted(sequence for sequence, consumer in slots if consumer.is_away)
 
     def list_in_use(self) -> list[int]:
-        """Return the messages that connected consumers have, or have finished."""
-        held = (sequence for sequence, consumer in self._holders.items() if not consumer.is_away)
-        return [*held, *self._acked]
+        """Return the messages that consumers have, even if away, or have finished."""
+        return [*self._holders, *self._acked]
 
     def is_acked(self, sequence: int) -> bool:
         """Return whether a message was acknowledged, and its removal is pending."""
