@@ -253,3 +253,15 @@ def current_batches(batches: Iterable[EntryBatch], call_number: int = 0) -> list
             counts[batch.kind, batch.author.id] = stop
             current.append(_part(batch, max(count - batch.first, 0), len(batch.entries)))
     return current
+
+
+def attempt_before(nesting: object) -> int:
+    """Return the last attempt number before the run with this `replaced_task_nesting`, or -1.
+
+    Examples:
+        >>> attempt_before(1) + 1 == ATTEMPTS_PER_REPLACEMENT, attempt_before("bad")
+        (True, -1)
+    """
+    if isinstance(nesting, int) and 0 < nesting < 1 << 40:  # The number must fit in a header.
+        return nesting * ATTEMPTS_PER_REPLACEMENT - 1
+    return -1

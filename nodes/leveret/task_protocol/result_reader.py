@@ -10,7 +10,9 @@ from collections.abc import Mapping
 from typing import NamedTuple, Self
 
 from . import states
+from .entries import ATTEMPTS_PER_REPLACEMENT
 from .results import (
+    AFTER_ATTEMPT_HEADER,
     CALL_NUMBER_HEADER,
     FINISHED_ATTEMPT_HEADER,
     REOPENS_HEADER,
@@ -27,7 +29,7 @@ class Report(NamedTuple):
     state: str
     """Empty if only the body names it, as in the replies of Celery's `rpc://`."""
     attempt: int = -1
-    """The number of the attempt that the record ends, if it ends one."""
+    """The number of the attempt that the record ends, or else see `AFTER_ATTEMPT_HEADER`."""
     is_reusable: bool = False
     """Whether the record follows Celery's rule, under which an ID is free until it succeeds."""
     call_number: int = 0
@@ -39,7 +41,7 @@ class Report(NamedTuple):
     def from_headers(cls, headers: Mapping[str, object]) -> Self:
         """Return the report in a record's headers."""
         state = headers.get(STATE_HEADER)
-        attempt = headers.get(FINISHED_ATTEMPT_HEADER)
+        attempt = headers.get(FINISHED_ATTEMPT_HEADER, headers.get(AFTER_ATTEMPT_HEADER))
         number = headers.get(CALL_NUMBER_HEADER)
         return cls(
             state if isinstance(state, str) else "",
@@ -58,6 +60,11 @@ class Report(NamedTuple):
     def is_final(self) -> bool:
         """Whether the state ends a call."""
         return self.state in states.READY_STATES
+
+    @property
+    def ends_attempt(self) -> bool:
+        """Whether `attempt` is the record's own, and not the number before its run."""
+        return self.attempt >= 0 and bool((self.attempt + 1) % ATTEMPTS_PER_REPLACEMENT)
 
     @property
     def is_permanent(self) -> bool:
@@ -103,12 +110,14 @@ class Report(NamedTuple):
             return True
         if 0 < self.call_number < old.call_number:
             return False
-        is_between_attempts = self.state in {states.RETRY, states.SNOOZED}
-        if old.is_permanent or (is_between_attempts and 0 <= self.attempt < old.attempt):
+        is_between_attempts = self.state in {states.RETRY, states.SNOOZED} and self.ends_attempt
+        if old.is_permanent or (is_between_attempts and self.attempt < old.attempt):
             return False
+        if self.state == states.PENDING and self.attempt >= 0 and not old.is_final:
+            return self.attempt > old.attempt  # A rerun's PENDING replaces only earlier runs.
         if not old.is_final:  # A caller's PENDING may arrive after its worker's states.
             return self.state != states.PENDING or self.is_reusable
-        is_reopened = self.reopens and old.attempt < 0  # An attempt's own failure stays.
+        is_reopened = self.reopens and old.attempt <= self.attempt  # An attempt's own end stays.
         if old.state == states.FAILURE and (self.attempt > old.attempt or is_reopened):
             return True
         # Celery's workers store REVOKED for any ID that is revoked, even after its end.

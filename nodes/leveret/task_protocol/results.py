@@ -18,6 +18,9 @@ from .lifetimes import KEEP_HEADER, group_lifetime_s, keep_header
 FINISHED_ATTEMPT_HEADER: Final = "x-ended-try"
 """The result header that holds the number of the task's finished attempt. That attempt must not run
 again."""
+AFTER_ATTEMPT_HEADER: Final = "told-after-try"
+"""In a state of a rerun or a replacement that finishes no attempt: its `attempt_before`. So the
+state replaces an earlier run's failure, and nothing of its own run."""
 FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
 STATE_HEADER: Final = "told-state"
 """The result header that holds the task's state."""

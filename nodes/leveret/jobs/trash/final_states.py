@@ -14,6 +14,7 @@ from leveret.broker.key_records import is_held_by
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
+from leveret.jobs.calls.reruns import reopen_dropped
 from leveret.jobs.calls.workers import ask_workers, have_all_answered
 from leveret.jobs.context import JobContext
 from leveret.jobs.lookup import look_up
@@ -57,6 +58,8 @@ async def end_calls(context: JobContext, vhost: str, dropped: Sequence[DroppedCa
     """
     failures = [one for one in dropped if one.is_discarded_failure]
     await _delete_records(context, vhost, [one.call for one in failures])
+    others = [one.call for one in dropped if not one.is_discarded_failure]
+    await reopen_dropped(context, vhost, others)
     stored = await _read_open(context, vhost, [one.call for one in dropped])
     begun = {id_ for id_, report in stored.items() if report and not report.is_final}
     if copies := [one.call for one in dropped if not one.is_only_copy and one.call.id in begun]:

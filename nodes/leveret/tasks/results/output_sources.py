@@ -300,7 +300,8 @@ class CallOutput(RecordSource):
         if end is None or state.message is None or last is None or self._closing_batch:
             return True
         # A worker that reports a crash or a revocation doesn't name the attempt's author.
-        is_known = end.attempt > (-1 if end.state == states.SUCCESS else last.author.attempt)
+        is_later = end.attempt > last.author.attempt
+        is_known = end.ends_attempt and (end.state == states.SUCCESS or is_later)
         author_id = str(state.message.headers.get(entries.AUTHOR_HEADER))
         return not is_known or self._order.end_with(author_id, state.offset)
 

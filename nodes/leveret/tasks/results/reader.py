@@ -287,6 +287,8 @@ class Results:
             id_ = properties.correlation_id or ""
             if report.state == states.REVOKED:  # Nodes write JSON, which the app may not accept.
                 meta = TaskMeta(id_, states.REVOKED, "revoked")
+            elif report.state == states.PENDING:
+                meta = TaskMeta(id_)
             else:
                 log.warning("skipped a result, because it cannot be read: %r", error)
                 if not report.is_final:

@@ -22,6 +22,7 @@ from leveret.jobs.calls.failure_records import (
     FailedCall,
     FailureFilter,
 )
+from leveret.jobs.calls.reruns import Rerun, find_reruns, reopen
 from leveret.management.operations.access_rules import QueueAccess, VhostAccess
 from leveret.management.operations.bulk import (
     BULK_OPTIONS,
@@ -159,10 +160,13 @@ async def failed_calls(
     (batch, sequences), _ = await repeat_through_failover(select)
     if sequences:
         chords, _ = await repeat_through_failover(partial(find_chords, context, source, sequences))
+        reruns: list[Rerun] = []
         if destination is None:
             await abort_chords(context, vhost, chords)
         else:
             batch.warning = describe_aborted(context, vhost, chords)
+            find = partial(find_reruns, context, source, sequences)
+            reruns, _ = await repeat_through_failover(find)
         remove = partial(_remove_failures, context, source, sequences, destination)
         try:
             changed, was_repeated = await repeat_through_failover(remove)
@@ -170,14 +174,23 @@ async def failed_calls(
             if refusal.kind != "refused":
                 raise
             (_, remaining), _ = await repeat_through_failover(select)
-            batch.changed = len(set(sequences) - set(remaining))
+            moved = set(sequences) - set(remaining)
+            reruns = [rerun for rerun in reruns if rerun.sequence in moved]
+            batch.changed = len(moved)
             batch.next = None  # the other queues go on
             batch.skipped = (
                 f"The remaining calls of the queue {queue!r} stay where they are: {refusal.text}. "
                 "Try again later, or with a lower rate."
             )
-            return batch
-        batch.changed = len(sequences) if was_repeated else changed
+        else:
+            batch.changed = len(sequences) if was_repeated else changed
+        try:
+            await repeat_through_failover(partial(reopen, context, vhost, reruns))
+        except OperationError as cause:
+            batch.warning = (
+                f"The calls were sent, but may show their old failure until they end: {cause.text}."
+                f" {batch.warning}"
+            ).rstrip()
     return batch
 
 

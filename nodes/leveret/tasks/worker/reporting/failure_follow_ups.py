@@ -369,6 +369,7 @@ def _unsent_request(leaf: Signature, id_: str) -> Request:
         correlation_id=id_,
         reply_to=leaf.options.get("reply_to"),
         headers=dict(leaf.options.get("headers") or {}),
+        replaced_task_nesting=leaf.options.get("replaced_task_nesting") or 0,
     )
     if CALL_NUMBER_HEADER in leaf.options:
         request.headers[CALL_NUMBER_HEADER] = leaf.options[CALL_NUMBER_HEADER]

@@ -5,11 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol.enqueued import DJANGO_RUNNER, enqueued_field, hidden_arguments
+from leveret.task_protocol.entries import attempt_before
 from leveret.task_protocol.labels import LABELS_HEADER
 from leveret.task_protocol.lifetimes import DUE_HEADER, NO_END_HEADER, keep_header
 from leveret.task_protocol.log_lines import QUEUE_HEADER
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import (
+    AFTER_ATTEMPT_HEADER,
     CALL_NUMBER_HEADER,
     REUSABLE_HEADER,
     TaskMeta,
@@ -103,6 +105,8 @@ def state_messages(
     if is_retried_in_place and not is_branch:
         run_headers[RETRIED_ATTEMPT_HEADER] = attempt_number(request)
     attempt = attempt_number(request) if ends_attempt and not is_branch else None
+    if request.replaced_task_nesting and attempt is None and destination == RESULT_STREAM:
+        run_headers[AFTER_ATTEMPT_HEADER] = attempt_before(request.replaced_task_nesting)
     if ends_attempt and delivery_id:
         run_headers[DELIVERY_HEADER] = delivery_id
     try:
