@@ -9,6 +9,8 @@ from leveret.cli.config import config as config_command
 from leveret.node.configuration.sections import SETTINGS
 from leveret.node.configuration.sources import ConfigError, load_config
 
+INCOMING = "message_interceptors.incoming.set_header_"
+
 
 @pytest.fixture
 def container(tmp_path):
@@ -34,6 +36,11 @@ def shown(config, name):
         ("consumer_timeout = 1800000", "limits.consumer_timeout_s", "1800s"),
         ("disk_free_limit.absolute = 1Gi", "storage.disk_free_limit_bytes", "1GiB"),
         ("definitions.skip_if_unchanged = true", "node.skip_unchanged_definitions", "true"),
+        ("management.path_prefix = tools/mq/", "management.path_prefix", "/tools/mq"),
+        (f"{INCOMING}timestamp.overwrite = true", "node.timestamp_header", "overwrite"),
+        (f"{INCOMING}timestamp.overwrite = false", "node.timestamp_header", "if_missing"),
+        (f"{INCOMING}timestamp.overwrite = true", "node.routing_node_header", "off"),
+        (f"{INCOMING}routing_node.overwrite = false", "node.routing_node_header", "if_missing"),
         ("channel_max = 0", "amqp.channel_max", "65535"),
         ("max_channels_per_connection = 128", "amqp.channel_max", "128"),
         ("max_connections = 5000", "limits.connections", "5000"),
@@ -287,6 +294,20 @@ def test_unknown_content_in_any_file_stops_the_node(container, tmp_path, name, t
         container()
 
 
+def test_an_interceptor_in_erlang_is_converted_or_named(container, tmp_path):
+    (tmp_path / "advanced.config").write_text(
+        "[{rabbit, [{incoming_message_interceptors, [{set_header_timestamp, true}]}]}]."
+    )
+    config = container(
+        "message_interceptors.outgoing.timestamp.enabled = true",
+        RABBITMQ_ENABLED_PLUGINS="rabbitmq_routing_node_stamp",
+    )
+
+    assert "overwrite" == config.node.timestamp_header
+    assert "no effect: message_interceptors.outgoing" in str(config.notices)
+    assert "node.routing_node_header" in str(config.notices)
+
+
 def test_an_ordinary_set_up_starts(container, tmp_path):
     (tmp_path / "rabbitmq-env.conf").write_text(
         "# ours\nNODENAME=rabbit@$(hostname -s)\nexport NODE_IP_ADDRESS='127.0.0.1' # local\n"
@@ -299,7 +320,6 @@ def test_an_ordinary_set_up_starts(container, tmp_path):
         "ssl_options.crl_check = false",
         "ssl_options.depth = 2",
         "management.ssl.honor_cipher_order = true",
-        "management.path_prefix = /mq",
         "default_limits.vhosts.1.max_connections = 10",
         "mqtt.ssl_cert_client_id_from = distinguished_name",
     )

@@ -166,6 +166,10 @@ class HeaderEditor:
         """Set the delivery mode to 2."""
         self._encoded_properties["delivery_mode"] = b"\x02"
 
+    def set_timestamp(self, seconds: int) -> None:
+        """Set the timestamp property."""
+        self._encoded_properties["timestamp"] = seconds.to_bytes(8, "big")
+
     def discard_property(self, name: str) -> None:
         """Remove a property other than the headers, if it is present."""
         self._encoded_properties.pop(name, None)

@@ -73,7 +73,9 @@ def node_banner(
         if addresses:
             rows.insert(1, (title, ", ".join(map(str, addresses))))
     if endpoints.management:
-        rows.append(("manage", "  ".join(map(local_management_url, endpoints.management))))
+        prefix = config.management.path_prefix
+        pages = (f"{url.rstrip('/')}{prefix}/" for url in endpoints.management)
+        rows.append(("manage", "  ".join(map(local_management_url, pages))))
     elif taken := [*config.management.listen, *config.management.tls_listen]:
         at = ", ".join(map(str, taken))
         rows.append(("manage", f"off: {at} is in use or not available; change management.listen"))

@@ -33,6 +33,7 @@ from leveret.broker.catalog_follower import CatalogFollower
 from leveret.broker.clients.services import BrokerServices
 from leveret.broker.passwords import hash_as_rabbitmq, hash_without_quick_digest
 from leveret.broker.policies.resolver import PolicyResolver
+from leveret.broker.publishing.stamps import MessageStamps
 from leveret.broker.queue_context import NodeQueueContext
 from leveret.broker.queues.logs.spill import SpillStore
 from leveret.broker.routing.router import RouterRegistry
@@ -597,6 +598,14 @@ def _build_services(
     is_synced_by_default = (
         config.origin("storage.durability") == "default" and config.storage.durability == "synced"
     )
+    stamps = None
+    if {config.node.timestamp_header, config.node.routing_node_header} != {"off"}:
+        stamps = MessageStamps(
+            timestamp_mode=config.node.timestamp_header,
+            routing_node_mode=config.node.routing_node_header,
+            node_name=stack.identity.name,
+            now_ms=stack.clock.now_ms,
+        )
     services = BrokerServices(
         node=stack.node,
         boot=stack.identity.boot,
@@ -623,6 +632,7 @@ def _build_services(
         ),
         durability=None if is_synced_by_default else config.storage.durability,
         negates_delay=config.amqp.negate_delay,
+        stamps=stamps,
         default_delivery_limit=config.limits.default_delivery_limit,
         trace_bytes=config.tracing.memory_bytes,
         spans=SpanCollector(environment.secure_random_bytes) if config.tracing.otlp_url else None,

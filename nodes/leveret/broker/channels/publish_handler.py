@@ -108,6 +108,7 @@ class PublishHandler:
         "_route_cache",
         "_route_cache_version",
         "_services",
+        "_stamps",
         "_target_queue",
         "_transaction",
         "_vhost",
@@ -138,6 +139,7 @@ class PublishHandler:
         self._services = connection.services
         self._vhost = connection.session.vhost
         self._recorder = self._services.recorder
+        self._stamps = self._services.stamps
         self._client_identity = ChannelIdentity(
             self._vhost, connection.session.name, channel, connection.session.user
         )
@@ -197,7 +199,7 @@ class PublishHandler:
             return False
         present, found, body_bytes, smallest, largest = summarize_records(records, self._markers)
         is_traced = found > _CHECKED_MARKER_BITS  # The higher bits are for the traced headers.
-        if present & CHECKED_PROPERTIES or found & _CHECKED_MARKER_BITS:
+        if present & CHECKED_PROPERTIES or found & _CHECKED_MARKER_BITS or self._stamps is not None:
             self._check_and_add(authorized, records, mandatory=mandatory, is_traced=is_traced)
             return True
         self._add(authorized, records, mandatory=mandatory, is_traced=is_traced)
@@ -220,7 +222,7 @@ class PublishHandler:
     def _check_and_add(
         self, route: _AuthorizedRoute, records: list[bytes], *, mandatory: bool, is_traced: bool
     ) -> None:
-        """Add messages whose properties the broker interprets."""
+        """Add messages whose properties the broker interprets or changes."""
         add = partial(self._add, route, mandatory=mandatory, is_traced=is_traced)
         checked: list[bytes] = []
         some_have_attributes = False
@@ -236,6 +238,8 @@ class PublishHandler:
                     reply_consumer=self._delivery_handler.reply_consumer,
                 )
                 stored = record if header is sent_header else message.with_other(header)
+                if self._stamps is not None:
+                    stored = self._stamps.apply(stored)
                 if owner is not None:
                     self._authorize_owner(owner)
                 if cc_keys:

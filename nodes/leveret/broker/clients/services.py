@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from leveret.broker.access import AccessControl
     from leveret.broker.policies.resolver import PolicyResolver
     from leveret.broker.publishing.batch import PublishBatch
+    from leveret.broker.publishing.stamps import MessageStamps
     from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.interfaces import QueueContext
     from leveret.broker.queues.replicated.state import QueueState
@@ -109,6 +110,7 @@ class BrokerServices:
         "recorder",
         "reply_router",
         "routers",
+        "stamps",
         "sync_barrier",
         "system_publisher",
         "system_queues",
@@ -141,6 +143,7 @@ class BrokerServices:
         durability: str | None = None,
         default_delivery_limit: int = -1,
         negates_delay: bool = True,
+        stamps: MessageStamps | None = None,
         trace_bytes: int = 0,
         spans: SpanCollector | None = None,
         spill_store: SpillStore | None = None,
@@ -152,6 +155,7 @@ class BrokerServices:
         durability: the durability mode of queues for which no argument or policy sets one.
             None unless the user has chosen it.
         default_delivery_limit: likewise, the delivery limit of quorum queues. -1 means no limit.
+        stamps: marks incoming messages, if given.
         trace_bytes: the memory limit for recorded message traces.
         spans: collects tracing spans, if given.
         spill_store: stores the backlogs of transient queues, if given.
@@ -166,6 +170,7 @@ class BrokerServices:
         self._durability = durability
         self.default_delivery_limit = default_delivery_limit
         self._negates_delay = negates_delay
+        self.stamps = stamps
         self.clock_corrections = clock_corrections
         clock_corrections.listeners.append(directory.on_clock_step)
         self.now_ms = wall_clock_ms

@@ -303,8 +303,12 @@ class LocalCluster:
 
     @property
     def management_urls(self) -> list[str]:
+        name = "management.path_prefix"
+        prefix: object = ""
+        with suppress(KeyError, ValueError):  # the node will report an invalid value
+            prefix = SETTINGS[name].parse(os.environ[environment_name(name)])
         return [
-            f"http://{node.management_address}/"
+            f"http://{node.management_address}{prefix}/"
             for node in self.nodes
             if node.management_address is not None
         ]

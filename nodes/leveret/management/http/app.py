@@ -45,6 +45,7 @@ from leveret.node.operations.table import OperationTable, Principal, requests_fr
 
 from . import event_stream, metrics, websockets
 from .oauth_login import OAuthLogin
+from .path_prefix import with_path_prefix
 from .responses import accepts_json, error_response, json_response, to_http_error
 from .routing import routes_of
 from .sessions import SAFE_METHODS, Authenticator, login_endpoint, origin_of
@@ -131,9 +132,10 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
         ],
         redirect_slashes=False,
     )
-    # Compression is the outermost layer, so that the event stream can compare uncompressed
+    # Compression comes after the router, so that the event stream can compare uncompressed
     # responses.
-    return GZipMiddleware(_with_error_handling(router), compresslevel=GZIP_LEVEL)
+    app = GZipMiddleware(_with_error_handling(router), compresslevel=GZIP_LEVEL)
+    return with_path_prefix(app, context.config.management.path_prefix)
 
 
 def make_websocket_app(context: NodeContext, section: str) -> ASGIApp:

@@ -29,9 +29,15 @@ class SealedCookie[T]:
     """Stores a value of one type in a browser, encrypted and authenticated."""
 
     def __init__(
-        self, name: str, kind: type[T], secret: bytes, random_bytes: Callable[[int], bytes]
+        self,
+        name: str,
+        path: str,
+        kind: type[T],
+        secret: bytes,
+        random_bytes: Callable[[int], bytes],
     ) -> None:
         self._names = [f"{name}_{number}" for number in range(PARTS_MAX)]
+        self._path = path
         self._kind = kind
         self._cipher = AESGCM(hmac.digest(secret, f"cookie:{name}".encode(), "sha256"))
         self._random_bytes = random_bytes
@@ -76,6 +82,7 @@ class SealedCookie[T]:
                     name,
                     part,
                     max_age=lifetime_s if part else 0,
+                    path=self._path,
                     secure=request.url.scheme == "https",
                     httponly=True,
                     samesite="strict",

@@ -164,7 +164,11 @@ class Authenticator:
         # Browsers send a cookie to all ports of a host, so each cluster needs its own names.
         # A node without a token is alone, and gets a new key at each start.
         cluster = context.endpoints.token or str(context.identity.incarnation).encode()
-        self._cookie_suffix = hmac.digest(cluster, b"leveret cookie names", "sha256")[:4].hex()
+        # A cookie from before a change of the prefix would otherwise hide the new one.
+        prefix = context.config.management.path_prefix
+        purpose = f"leveret cookie names{prefix}".encode()
+        self._cookie_suffix = hmac.digest(cluster, purpose, "sha256")[:4].hex()
+        self.cookie_path = f"{prefix}/"
         self.session_cookie_name = f"leveret_session_{self._cookie_suffix}"
         self._logouts = Logouts(context)
         self._limiter = _LoginLimiter(context.access.chain)
@@ -180,7 +184,9 @@ class Authenticator:
     def sealed_cookie[T](self, name: str, kind: type[T]) -> SealedCookie[T]:
         """Return a cookie that every node of the cluster can read."""
         own_name = f"{name}_{self._cookie_suffix}"
-        return SealedCookie(own_name, kind, self._signing_key, self._context.random_bytes)
+        return SealedCookie(
+            own_name, self.cookie_path, kind, self._signing_key, self._context.random_bytes
+        )
 
     async def authenticate(self, request: Request) -> Principal:
         """Return the user who sent a request.
@@ -360,7 +366,9 @@ class Authenticator:
         return response
 
     def _delete_session_cookie(self, response: Response) -> None:
-        response.delete_cookie(self.session_cookie_name, path="/", httponly=True, samesite="strict")
+        response.delete_cookie(
+            self.session_cookie_name, path=self.cookie_path, httponly=True, samesite="strict"
+        )
 
     def _csrf_token_for(self, cookie: str) -> str:
         return self._sign("token", cookie)
@@ -454,7 +462,7 @@ async def _handle_login(authenticator: Authenticator, request: Request) -> Respo
         authenticator.session_cookie_name,
         session.cookie,
         max_age=authenticator.lifetime_s,
-        path="/",
+        path=authenticator.cookie_path,
         secure=request.url.scheme == "https",
         httponly=True,
         samesite="strict",

@@ -132,7 +132,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     newest_format: int = 1
     """The newest data format that the node supports."""
     management: list[str] = []
-    """The URLs of the management HTTP server."""
+    """The URLs of the management HTTP server, without the prefix."""
+    path_prefix: str = ""
     put_aside: list[str] = []
     """The files in the data folder that hold Raft commands that couldn't be applied."""
     copies_wait: str = ""

@@ -313,7 +313,8 @@ const otherNodeUrls = (overview) =>
     .map(
       (context) =>
         `${context.ssl ? "https" : "http"}://` +
-        `${context.ip.includes(":") ? `[${context.ip}]` : context.ip}:${context.port}/`,
+        `${context.ip.includes(":") ? `[${context.ip}]` : context.ip}:${context.port}` +
+        context.path.replace(/\/?$/, "/"),
     );
 
 function Toast() {

@@ -6,7 +6,8 @@ import { toBase64 } from "./body.js";
 import { announceChange } from "./messages.js";
 import { parseJson } from "./values.js";
 
-const STORAGE_KEY = "leveret-published";
+/** Clusters behind one proxy share the browser's storage, so the key has the page's prefix. */
+const STORAGE_KEY = `leveret-published${new URL(".", location.href).pathname.slice(0, -1)}`;
 const RECENT_MAX = 10;
 /** Longer messages aren't saved as recent messages. */
 const STORED_LENGTH_MAX = 20_000;

@@ -43,6 +43,7 @@ from .units import (
     NETWORKS,
     NUMBER,
     PASSWORD,
+    PATH_PREFIX,
     PERMISSIONS,
     PORT_NAMES,
     PORTS,
@@ -64,6 +65,7 @@ AMQP_PORT = 5672
 PEER_PORT = 25672
 PROCESSES_MAX = 32
 MANAGEMENT_PORT = 15672
+STAMP_MODES = ("off", "if_missing", "overwrite")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -214,6 +216,18 @@ class NodeSection:
         " the container's memory limit (cgroup). This setting works only on Linux.",
         at_limit="When the node reaches the limit, publishers on all nodes are blocked. Consumers"
         " keep running.",
+    )
+    timestamp_header: str = TEXT(
+        "off",
+        "The node writes the time when it receives a message into the property `timestamp` and"
+        " the header `timestamp_in_ms`. `if_missing` keeps a value that the publisher has set.",
+        choices=STAMP_MODES,
+    )
+    routing_node_header: str = TEXT(
+        "off",
+        "The node that receives a message writes its name into the header `x-routed-by`."
+        " `if_missing` keeps a value that the publisher has set.",
+        choices=STAMP_MODES,
     )
     park_dead_letters: bool = BOOLEAN(
         False,
@@ -587,6 +601,11 @@ class ManagementSection:
     tls_listen: tuple[Address, ...] = ADDRESSES(
         (),
         "The node listens here for HTTPS. The usual port is 15671.",
+    )
+    path_prefix: str = PATH_PREFIX(
+        "",
+        "The node serves the page and the HTTP API below this path, such as `/broker`. Use the"
+        " same value on all nodes.",
     )
     tls_certificate: Path | None = FILE(
         None,

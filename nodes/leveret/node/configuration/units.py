@@ -95,6 +95,17 @@ def _parse_url(raw: object) -> str:
     return url
 
 
+def _parse_path_prefix(raw: object) -> str:
+    """Return "", or a path that has a slash at its start and none at its end."""
+    path = _parse_text(raw).strip("/")
+    prefix = path and f"/{path}"
+    if not re.fullmatch(r"(/(?!\.\.?(/|$))[A-Za-z0-9._~-]+)*", prefix):
+        raise ValueError(
+            'expected a path, such as "/broker". Use only letters, digits and . _ ~ - in its names'
+        )
+    return prefix
+
+
 def _parse_name(raw: object) -> str:
     name = raw.strip() if isinstance(raw, str) else ""
     if not _NAME_PATTERN.fullmatch(name):
@@ -395,6 +406,7 @@ def _format_list(values: tuple[object, ...]) -> str:
 
 TEXT = ValueType("text", _parse_text, str)
 URL = ValueType("URL", _parse_url, str)
+PATH_PREFIX = ValueType("URL path", _parse_path_prefix, str)
 NAME = ValueType("name", _parse_name, str)
 CATALOG_NAME = ValueType("name", _parse_catalog_name, str)
 NAME_OR_NONE = ValueType("name", lambda raw: "" if raw == "" else _parse_catalog_name(raw), str)

@@ -80,7 +80,9 @@ class IncomingHandler:
             Amqp10Error, AmqpError: the message is invalid or not permitted.
         """
         transfer = message.first_transfer
-        converted = convert_from_amqp10(message.payload or b"")
+        converted = convert_from_amqp10(
+            message.payload or b"", keeps_sections=self._host.services.stamps is not None
+        )
         self._check_user_id(converted.user_id)
         route = link.route
         if route is None:

@@ -29,6 +29,7 @@ from leveret.amqp.editing import CONVERSION_ERROR_HEADER, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
 from leveret.amqp.properties import Properties
+from leveret.broker.publishing.stamps import TIMESTAMP_HEADER
 from leveret.broker.queues.leader.annotations import DELIVERY_COUNT_OFFSET_HEADER
 from leveret.broker.routing.delays import DELIVERY_TIME_HEADER
 
@@ -144,8 +145,11 @@ class ConvertedMessage(NamedTuple):
     are set."""
 
 
-def convert_from_amqp10(payload: bytes) -> ConvertedMessage:
+def convert_from_amqp10(payload: bytes, *, keeps_sections: bool = False) -> ConvertedMessage:
     """Convert an encoded AMQP 1.0 message for publishing.
+
+    keeps_sections: always set `SECTIONS_HEADER`, because the node will change the properties, which
+        a consumer of AMQP 1.0 must get as they were sent.
 
     Raises:
         Amqp10Error: it is malformed, or its headers are too large for other protocols.
@@ -181,7 +185,7 @@ def convert_from_amqp10(payload: bytes) -> ConvertedMessage:
         sizes = encode(Array(UInt(len(one)) for one in body))
     is_small = len(head) + len(sizes) + len(footer) <= CACHED_HEADER_BYTES_MAX
     convert_head = _convert_head if is_small else _convert_head.__wrapped__  # without the cache
-    encoded_properties, named = convert_head(head, is_encoded, sizes, footer)
+    encoded_properties, named = convert_head(head, is_encoded, sizes, footer, keeps_sections)
     data = b"".join(body)
     header = CONTENT_HEADER_START + len(data).to_bytes(8, "big") + encoded_properties
     return ConvertedMessage(header, data, *named)
@@ -235,6 +239,7 @@ def _convert_head(
     is_encoded: bool,  # noqa: FBT001
     sizes: bytes,
     footer: bytes,
+    keeps_sections: bool,  # noqa: FBT001
 ) -> tuple[bytes, tuple[Any, ...]]:
     """Convert the sections before the body.
 
@@ -271,7 +276,9 @@ def _convert_head(
     _convert_annotations(sections.get(_ANNOTATIONS_SECTION, {}), values, headers)
     if is_encoded:
         values["type"] = ENCODED_BODY_TYPE
-    if encoded:
+    if keeps_sections:
+        headers[SECTIONS_HEADER] = encoded
+    elif encoded:
         round_trip = _encode_bare(Properties(**values), headers)
         if round_trip != _encode_canonical(sections):
             headers[SECTIONS_HEADER] = encoded
@@ -581,6 +588,9 @@ def _encode_head(
             # stored.
             if exact is not OMITTED and to_table(exact) == headers.get(plain, OMITTED):
                 annotations[plain] = exact
+    received_ms = headers.get(TIMESTAMP_HEADER)
+    if isinstance(received_ms, int) and not isinstance(received_ms, bool):
+        annotations[Symbol("x-opt-rabbitmq-received-time")] = Timestamp(received_ms)
     if properties.type not in {None, ENCODED_BODY_TYPE}:
         annotations[Symbol("x-basic-type")] = properties.type
     annotations[Symbol("x-exchange")] = exchange
@@ -678,12 +688,7 @@ def _original_values(
         return None
     property_values = sections.pop(PROPERTIES_SECTION, [])
     application = sections.pop(_APPLICATION_PROPERTIES_SECTION, {})
-    if (
-        sections
-        or not encoded
-        or not isinstance(property_values, list)
-        or not isinstance(application, dict)
-    ):
+    if sections or not isinstance(property_values, list) or not isinstance(application, dict):
         return None
     if _COMPACT_HEADER in headers:
         application = _application_values(headers) | application

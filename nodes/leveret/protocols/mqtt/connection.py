@@ -520,6 +520,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         route = _encode_route(self._exchange, key)
         now_ms = self.services.latest_ms()
         copy = encode_retained_copy(route, packet.payload, packet.qos, packet.properties, now_ms)
+        if self.services.stamps is not None:
+            copy = self.services.stamps.apply(copy[0]), copy[1]
         if self._retained.is_ready(self.vhost, key):
             return [self._publish_to_queue(RETAINED_STREAM, encode_stream_record(key, *copy))]
         self._add_to_backlog(packet, is_first=True)

@@ -21,6 +21,7 @@ import trio
 
 from leveret.actors import Account, ActorStopped, Latch, current_fair_queue, paced, tell
 from leveret.amqp.delivery import Record, encode_record, encode_route
+from leveret.amqp.errors import AmqpError
 from leveret.broker.announcements.system_publisher import SystemMessage
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.replicated.deduplication import RANGES_PER_PUBLISHER_MAX
@@ -233,13 +234,20 @@ class WillPublisher:
                 with suppress(ChangeRefused):
                     await self._retained.ensure_stream(vhost)
                 await trio.sleep(RETRY_DELAY_S)
-            record = encode_stream_record(key, *message.encode_retained(now_ms))
+            copy, deadline_ms = message.encode_retained(now_ms)
+            record = encode_stream_record(key, self._stamp(copy), deadline_ms)
             await self._store(will, "", RETAINED_STREAM, record)
-        await self._store(will, message.exchange, key, message.encode(now_ms))
+        await self._store(will, message.exchange, key, self._stamp(message.encode(now_ms)))
         if self._is_due(will):
             done = DeleteWill(will.client, will.connection, is_published=True)
             await self._catalog.change(done, math.inf)
         self._in_flight[will.connection.node].remove(will.number)
+
+    def _stamp(self, record: bytes) -> bytes:
+        if self._services.stamps is not None:
+            with suppress(AmqpError):  # There is no room, and no client to refuse.
+                return self._services.stamps.apply(record)
+        return record
 
     def _is_due(self, will: StoredWill) -> bool:
         is_stored = self._model.wills.of(will.client, will.connection) is not None

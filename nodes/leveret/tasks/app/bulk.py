@@ -212,7 +212,7 @@ def _invoke_over_http(url: SplitResult, name: Name, /, **arguments: str | int) -
     headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
     kind = client.HTTPSConnection if url.scheme == "https" else client.HTTPConnection
     address = url.netloc.rpartition("@")[2]
-    path = f"{url.path.rstrip('/')}/api/ctl/{name}"
+    path = f"{url.path.rstrip('/').removesuffix('/api')}/api/ctl/{name}"
     try:
         with closing(kind(address, timeout=HTTP_TIMEOUT_S)) as connection:
             connection.request("POST", path, json.dumps(arguments), headers)

@@ -102,6 +102,7 @@ async def brief_status(context: NodeContext) -> NodeStatus:
         groups=[_local_group_status(group.status()) for group in context.groups],
         newest_format=me.newest_format,
         management=list(endpoints.management),
+        path_prefix=config.management.path_prefix,
         put_aside=list(context.poison_store.file_names),
         is_disk_slow=context.replicas.disk_health.is_slow,
         is_catching_up=context.replicas.catch_up.is_active,

@@ -639,7 +639,7 @@ def http_contexts_of(node: NodeDetails) -> list[JsonObject]:
         {
             "node": node.status.name,
             "description": "Leveret management",
-            "path": "/",
+            "path": node.status.path_prefix or "/",
             "ip": listener["ip_address"],
             "port": str(listener["port"]),
             "ssl": listener["tls"],

@@ -73,6 +73,10 @@ class _Converter:
         for key, (name, units) in keys.LIMITS.items():
             if key in self._source.entries:
                 self._convert_limit(key, name, units)
+        for key, name in keys.INTERCEPTORS.items():
+            if key in self._source.entries:
+                mode = "overwrite" if self._source.take_flag(key) else "if_missing"
+                self._source.set(name, mode, key)
         for key in ("log.file.level", "log.default.level", "log.console.level"):
             if level := self._source.take(key).lower():
                 self._source.set("logging.level", keys.LOG_LEVELS.get(level, level), key)

@@ -28,6 +28,7 @@ EQUIVALENTS: Final = {
         )
     },
     "definitions.skip_if_unchanged": "node.skip_unchanged_definitions",
+    "management.path_prefix": "management.path_prefix",
     "mqtt.exchange": "mqtt.exchange",
     "mqtt.sparkplug": "mqtt.keeps_dots",
     "mqtt.vhost": "mqtt.vhost",
@@ -54,6 +55,17 @@ LIMITS: Final[dict[str, tuple[str, float]]] = {
     "management.login_session_timeout": ("management.session_lifetime_s", 1 / 60),
 }
 """The keys that are limits, each with its setting, and the number of RabbitMQ's units in ours."""
+
+INTERCEPTORS: Final = {
+    key: f"node.{name}_header"
+    for name in ("timestamp", "routing_node")
+    for key in (
+        f"message_interceptors.incoming.set_header_{name}.overwrite",
+        f"incoming_message_interceptors.set_header_{name}",  # in advanced.config
+    )
+}
+"""The keys that turn an interceptor on, whether they are true or false."""
+_STAMP_ADVICE: Final = "set node.timestamp_header or node.routing_node_header"
 
 LOG_LEVELS: Final = {"notice": "info", "critical": "error", "none": "error"}
 
@@ -159,7 +171,7 @@ REASONS: Final = {
     " update_vhost_metadata`",
     r"web_(mqtt|stomp)\.ws_path": "WebSocket clients connect to /ws",
     r"management\.cors\..*": "pages of other sites can't call the HTTP API",
-    r"management\.path_prefix": "the management page is always at /",
+    r"message_interceptors\.rabbit_msg_interceptor_(timestamp|routing_node)\b.*": _STAMP_ADVICE,
     r"prometheus\.return_per_object_metrics": "for each queue's rows, scrape /metrics/per-object",
     r"distribution\.listener\.interface|kernel\.inet_dist_use_interface": "the address for other"
     " nodes is in peers.listen",
@@ -194,6 +206,7 @@ RESTRICTING_PLUGINS: Final = r"trust_store|auth_(?!backend_internal_loopback)|ac
 """Finds the names of other plug-ins that may keep somebody out."""
 
 PLUGIN_REASONS: Final = {
+    r"rabbitmq_(message_timestamp|routing_node_stamp)": _STAMP_ADVICE,
     r"rabbitmq_peer_discovery_\w+": "this node does NOT join a cluster; set node.join and"
     " node.token",
 }
