@@ -49,6 +49,7 @@ CONVERSATIONS = (
     "docs/tutorial/first-program.md",
     "docs/guides/client.md",
     "docs/guides/delays-and-retries.md",
+    "docs/guides/duplicates.md",
     "docs/guides/message-groups.md",
     "docs/guides/run-a-cluster.md",
     "docs/guides/streams.md",

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 
 import trio
 
-from chaos.model.observations import Delivery, Message, Observations, Violation, require
+from chaos.model.observations import KEY_HEADER, Delivery, Message, Observations, Violation, require
 from chaos.model.steps import REQUESTS, RETRY_DELAY_MS
 from chaos.simulation.network import SimulatedSocket
 from chaos.simulation.world import AMQP_PORT, MQTT_PORT, STOMP_PORT, STREAM_PORT
@@ -79,6 +79,8 @@ def headers_of(message: Message, group_header: str) -> dict[str, Any]:
         "x-group-weight": message.group_weight,
         "x-stream-delete": message.is_tombstone,
         "colour": message.colour,
+        "x-deduplication-header": message.unique_key,
+        KEY_HEADER: message.unique_key,
     }
     return {name: value for name, value in headers.items() if value}
 

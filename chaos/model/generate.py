@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from chaos.model.clients import CLIENTS, MQTT_PREFETCH_MAX
 from chaos.model.generate_order import generate_order_script
-from chaos.model.observations import Message, Settings
+from chaos.model.observations import KEY_HEADER, Message, Settings
 from chaos.model.steps import (
     REQUESTS,
     Consume,
@@ -78,6 +78,11 @@ DECLARED_FEATURES: Final[Sequence[Feature]] = (
         "quorum-initial-group-size": (3,),
     },
 )
+DEDUPLICATION_FEATURES: Final[Sequence[Feature]] = (
+    {"cache-size": (1, 2)},
+    {"cache-ttl": (1_870, 53_000)},
+    {"deduplication-header": (KEY_HEADER,)},
+)
 STREAM_FEATURES: Final[Sequence[Feature]] = (
     {"stream-compact": (True,)},
     {"stream-compact": (True,)},
@@ -100,6 +105,8 @@ def generate_script(seed: int, *, with_outcomes: bool = True) -> Script:
     is_stream = seed % 5 == 4
     is_race = seed % 5 >= 2
     script = generator.stream_script() if is_stream else generator.queue_script(is_race=is_race)
+    if not is_race and seed % 4 == 1:
+        script = generator.with_deduplication(script)
     return replace(script, has_small_steps=seed % 3 == 0)
 
 
@@ -290,6 +297,22 @@ class _Generator:
             detour_length=rng.choice((0, 1, 3)) if is_retry_loop else 0,
             seed=self._seed,
         )
+
+    def with_deduplication(self, script: Script) -> Script:
+        """Let the queue drop duplicates, and give keys to the first messages of each burst."""
+
+        def with_keys(step: Step) -> Step:
+            if not isinstance(step, Publish):
+                return step
+            count = self._rng.choice((1, 1, 3))
+            keyed = (
+                one._replace(unique_key=self._rng.choice("abc")) for one in step.messages[:count]
+            )
+            return replace(step, messages=(*keyed, *step.messages[count:]))
+
+        options = self._settings(self._some(DEDUPLICATION_FEATURES, 0.4))
+        arguments = {**script.arguments, "message-deduplication": True, **options}
+        return replace(script, arguments=arguments, steps=tuple(map(with_keys, script.steps)))
 
     def _ending(
         self, arguments: Settings, names: Sequence[str], *, is_durable: bool

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 Settings = Mapping[str, Any]
 """A queue's arguments or a policy's definition. The names have no prefix `x-`."""
 
+KEY_HEADER: Final = "order-id"
 CLOCK_TOLERANCE_MS: Final = 60
 """How far the broker's idea of a moment may differ from a client's."""
 
@@ -40,6 +41,8 @@ class Message(NamedTuple):
     colour: str = ""
     """A header for consumers' filters."""
     group_weight: int = 0
+    unique_key: str = ""
+    """Its deduplication key, which it has under both the default name and `KEY_HEADER`."""
 
     def __repr__(self) -> str:
         changed = (one for one in self._asdict().items() if one not in self._field_defaults.items())

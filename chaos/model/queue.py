@@ -116,10 +116,20 @@ class QueueModel:
         self._next_start_ms: dict[str, int] = {}
         self._false_flags_left: float = 0
         self._positions = itertools.count()
+        self._keys: dict[str, tuple[Entry, float]] = {}
+        """The remembered deduplication keys, oldest first, with their messages and end times."""
+        self._finished: set[Message] = set()
+        """The messages that have left without being dropped or dead-lettered."""
 
     # Publishing
 
-    def publish(self, messages: Sequence[Message], *, are_dead_letters: bool = False) -> None:
+    def publish(
+        self,
+        messages: Sequence[Message],
+        *,
+        are_dead_letters: bool = False,
+        are_moved: bool = False,
+    ) -> None:
         """Take a burst as if its messages came one by one.
 
         There is one liberty: with priorities or groups, a consumer may get a later message of the
@@ -137,9 +147,17 @@ class QueueModel:
         accepted: list[Message] = []
         self._burst = set(messages)
         self._stuck_before = {one for one, _ in self.stuck}
+        self._forget_ended_keys()
         for position, message in enumerate(messages, 1):
-            if self._admit(message, accepted if may_reorder else ()):
+            if message.unique_key and self._forget_ended_keys():
+                raise Undecidable  # The log may take the burst before that key's message leaves.
+            if not are_moved and self._is_duplicate(message):
+                require(self._seen.take_confirm(message), f"duplicate {message.id} was refused")
+                self.received_count += 1
+                self.removed["duplicate"] += 1
+            elif self._admit(message, accepted if may_reorder else ()):
                 self._enqueue(message)
+                self._remember_key(self.waiting[-1], is_moved=are_moved)
                 accepted.append(message)
             self._serve(is_more_coming=position < len(messages))
         self._burst = set()
@@ -206,6 +224,42 @@ class QueueModel:
         position = next(self._positions)
         is_delayed = message.delay_ms > 0
         self.waiting.append(Entry(message, position, due_ms, due_ms + ttl_ms, is_delayed))
+
+    # Deduplication
+
+    def _forget_ended_keys(self) -> bool:
+        """Forget the keys that have ended with their messages. Return whether there were any."""
+        held = (one.held for one in self.consumers.values())
+        present = {entry.message for entry in itertools.chain(self.waiting, *held)}
+        present.update(message for message, _ in self.stuck)
+        before = self._keys
+        self._keys = {
+            key: (entry, end_ms)
+            for key, (entry, end_ms) in before.items()
+            if entry.message in present or (end_ms < math.inf and entry.message in self._finished)
+        }
+        return len(self._keys) < len(before)
+
+    def _is_duplicate(self, message: Message) -> bool:
+        if message.unique_key not in self._keys:
+            return False
+        entry, end_ms = self._keys[message.unique_key]
+        if entry.message not in self._finished:
+            end_ms = min(end_ms, entry.expires_ms)
+        if abs(end_ms - self.now_ms) < CLOCK_TOLERANCE_MS:
+            raise Undecidable
+        return self.now_ms < end_ms
+
+    def _remember_key(self, entry: Entry, *, is_moved: bool) -> None:
+        key = entry.message.unique_key
+        if not (key and self.settings.get("message-deduplication")):
+            return
+        if is_moved and "cache-ttl" in self.settings:
+            return
+        self._keys.pop(key, None)
+        self._keys[key] = entry, self.now_ms + self.settings.get("cache-ttl", math.inf)
+        if len(self._keys) > self.settings.get("cache-size", math.inf):
+            del self._keys[next(iter(self._keys))]
 
     # The rules that apply after each event
 
@@ -413,6 +467,7 @@ class QueueModel:
         self._last_delivery_ms = delivery.at_ms
         if consumer.no_ack:
             self.removed["auto_acknowledged"] += 1
+            self._finished.add(entry.message)
         else:
             consumer.held[entry] = delivery.at_ms
         if "group-rate" in self.settings and (group := self._group(entry.message)):
@@ -455,6 +510,8 @@ class QueueModel:
     def ack(self, consumer: Consumer, entries: Sequence[Entry], why: str = "acknowledged") -> None:
         for entry in entries:
             del consumer.held[entry]
+            if why != "expired":
+                self._finished.add(entry.message)
         self.removed[why] += len(entries)
         self._serve()
 
@@ -686,6 +743,7 @@ class QueueModel:
         moved = self.ready()[:count]
         for entry in moved:
             self._require_forwarded(entry.message, "moved")
+            self._finished.add(entry.message)
         self.forwarded["moved"] += len(moved)
         self._discard(moved, reported, "moved")
 

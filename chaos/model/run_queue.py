@@ -191,7 +191,11 @@ class QueueRun(Run):
         model.now_ms, count = await self._publish(step)
         await self._wait_until_quiet()
         if step.via != "rollback":
-            model.publish(step.as_sent, are_dead_letters=step.via == "dead-letter")
+            model.publish(
+                step.as_sent,
+                are_dead_letters=step.via == "dead-letter",
+                are_moved=step.via == "move",
+            )
         # A subscriber may take its messages just after the count.
         if count is not None and not any(one.is_subscribed for one in model.consumers.values()):
             model.count(count)

@@ -25,7 +25,13 @@ from leveret.broker.settings.table import ARGUMENTS
 
 Table = dict[str, Any]
 STREAM = {"x-queue-type": "stream"}
-FREE_TEXTS = {"x-dead-letter-exchange", "x-dead-letter-routing-key", "x-group-by", "x-queue-type"}
+FREE_TEXTS = {
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-deduplication-header",
+    "x-group-by",
+    "x-queue-type",
+}
 ALSO_FOR_STREAMS = {"max-length-bytes", "durability", "queue-leader-locator", "consumer-timeout"}
 """RabbitMQ accepts the last one, so we do, too."""
 STREAM_ONLY_ARGUMENTS = [key for key, one in ARGUMENTS.items() if one.accepted_by == {"stream"}]

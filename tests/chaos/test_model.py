@@ -139,6 +139,30 @@ def test_an_invariant_finds_a_missing_statement(
         assert invariant in run_script(script({"group-limit": 1, "group-rate": 1}, *steps)).problem
 
 
+@pytest.mark.parametrize(
+    ("function", "right", "wrong"),
+    [
+        ("seen_keys:SeenKeys.release", "are_dropped or expires_ms is None", "expires_ms is None"),
+        ("seen_keys:SeenKeys.release", "are_dropped or expires_ms is None", "True"),
+        ("seen_keys:SeenKeys.to_wire", "list(self._by_sequence.items())", "[]"),
+        ("seen_keys:SeenKeys._has_expired", "expires_ms <= now_ms", "False"),
+    ],
+)
+def test_the_model_finds_a_mistake_in_deduplication(function: str, right: str, wrong: str) -> None:
+    first, second, third, fourth = (burst(1, number, unique_key="a") for number in range(1, 5))
+    story = script(
+        {"message-deduplication": True, "cache-ttl": 53_000},
+        *(first, Remove("purge")),
+        *(second, Get(), Settle("get"), Fault("kill-all", after_snapshot=True)),
+        *(third, Wait(60_000), fourth),
+    )
+    outcome = run_script(story)
+    assert (outcome.problem, outcome.is_complete) == ("", True)
+
+    with source_edits_applied([SourceEdit(f"{QUEUES}replicated.{function}", right, wrong)]):
+        assert "are ready, not" in run_script(story).problem
+
+
 RED_CONSUMER = Consume("c", via="amqp10", colour="red")
 MANY_KEYS = tuple(f"k{number}" for number in range(40))
 FAULTS_OF_THE_PAST = {

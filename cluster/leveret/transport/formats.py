@@ -75,6 +75,7 @@ class Format:
     TASK_CONSUMERS: Final = 12  # which get only the calls of one task
 
     CALL_STATES: Final = 13  # for which all nodes must search their queues and list their workers
+    DEDUPLICATION_KEYS: Final = 13  # by which a queue drops messages that repeat a header
     FAILURE_COUNTS: Final = 13  # which a quorum queue keeps apart from its counts of all requeues
     QUORUM_PRIORITIES: Final = 13  # which all nodes must store, or equal ones would rank apart
     TRASH: Final = 13  # which keeps dropped messages until their calls have ended

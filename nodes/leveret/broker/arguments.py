@@ -12,6 +12,7 @@ from typing import Final
 from leveret.amqp import errors
 from leveret.amqp.fields import Long, TypedInt, Value, decode_table
 from leveret.catalog.delay_queues import DELAYED_MESSAGE
+from leveret.transport import Format
 
 from . import stream_arguments
 from .routing.exchange_types import (
@@ -22,11 +23,18 @@ from .routing.exchange_types import (
     check_hash_exchange,
     effective_type,
 )
-from .settings.table import ARGUMENTS, NEVER, QUEUE_TYPES
+from .settings.table import ARGUMENTS, DEDUPLICATION_ARGUMENTS, NEVER, QUEUE_TYPES
 from .wire_types import field_values_equal, wire_type
 
-DEFAULT_ARGUMENTS: Final[Mapping[str, object]] = {"x-queue-type": "classic"}
+DEFAULT_ARGUMENTS: Final[Mapping[str, object]] = {
+    "x-queue-type": "classic",
+    "x-message-deduplication": False,
+}
 """Default values of arguments. Omitting such an argument is equivalent to passing its default."""
+
+_OMISSIBLE_ARGUMENTS: Final = DEDUPLICATION_ARGUMENTS | {"x-acquired-limit"}
+"""A redeclaration may leave these out. RabbitMQ doesn't compare its plug-in's arguments, and a move
+from RabbitMQ adds the limit to queues whose programs don't know it."""
 
 QUEUE_ARGUMENT_TYPES: Final[Mapping[str, type]] = {
     key: one.type for key, one in ARGUMENTS.items() if one.type is not object
@@ -100,6 +108,16 @@ def check_queue_arguments(
             raise errors.precondition_failed(f"invalid property 'non-durable' {where}")
         if exclusive:
             raise errors.precondition_failed(f"invalid property 'exclusive-owner' {where}")
+
+
+def check_queue_format(arguments: Mapping[str, object], name: str, cluster_format: int) -> None:
+    """Refuse a new queue with 406 if some nodes might ignore one of its arguments."""
+    needed = Format.DEDUPLICATION_KEYS
+    if cluster_format < needed and arguments.get("x-message-deduplication") is True:
+        raise errors.precondition_failed(
+            f"invalid arg 'x-message-deduplication' for queue '{name}': it needs data format "
+            f"{needed}. Upgrade all nodes, and don't hold the format"
+        )
 
 
 def parse_rate(text: str) -> Value:
@@ -220,8 +238,7 @@ def check_equivalent_arguments(
         AmqpError: 406, naming the first argument that differs.
     """
     keys = keys or _REDECLARATION_KEYS.get(current.get("x-queue-type", "classic"), EQUIVALENCE_KEYS)
-    # A move from RabbitMQ adds this limit to queues whose programs don't know it.
-    given = {*requested, *(current.keys() - {"x-acquired-limit"})}
+    given = {*requested, *(current.keys() - _OMISSIBLE_ARGUMENTS)}
     for key in keys:
         if key not in given or is_equivalent_argument(key, requested, current):
             continue

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from leveret.amqp.editing import ATTEMPTS_HEADER
 from leveret.amqp.fields import encode_table
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT
 from leveret.catalog.delay_queues import delaying_exchange
@@ -51,6 +52,8 @@ class QueueTraits:
     """The queue whose failed messages it keeps."""
     route_header: str = ""
     """The header with the route that such a message gets back when it returns."""
+    attempt_headers: tuple[bytes, ...] = (ATTEMPTS_HEADER.encode(), b"retries", b"x-postponed")
+    """A count above 0 in one of these marks a copy that replaces an earlier message."""
     pace_header: bytes = b"task"
     """The header whose text selects one of a queue's paces, if the group's name starts with it."""
     unpaced_prefix: bytes = b"ordered:"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import product
 from random import Random
 
 import msgpack
@@ -77,6 +78,11 @@ def _choices(rng: Random, uid: int) -> dict[str, list[object]]:
         "attributes": [attributes.to_wire()],
         "limit": [(None, None), (8, None), (None, 20)],
         "kinds": [None, rng.choices([*MessageKind, (1, 1)], k=2)],
+        "AdmitUnique.number": [None, None, 1],
+        "keys": [
+            *product([None, (b"a", None, False), (b"a", 9, False), (b"b", None, True)], repeat=2)
+        ],
+        "keys_max": [0, 1, 9],
         "seen": [(0, 0, 0)],
         "removal_code": [0, ACKNOWLEDGED, REPLACED],
         "intake": [Intake.OPEN, *Intake],

@@ -209,6 +209,7 @@ class InProcessChannel(Actor[object]):
         cc_keys: tuple[str, ...] = (),
         is_traced: bool = False,
         is_forwarded: bool = False,
+        kind: type[PublishBatch] = PublishBatch,
     ) -> None:
         """Publish one or more messages in their stored form, as one batch.
 
@@ -221,7 +222,7 @@ class InProcessChannel(Actor[object]):
         """
         result = PublishResult(len(records))
         vhost = self.session.vhost
-        batch = PublishBatch(
+        batch = kind(
             connection=self.ref,
             channel=_NODE_CHANNEL,
             epoch=next(_publish_ids),
@@ -254,6 +255,7 @@ class InProcessChannel(Actor[object]):
         *,
         sequence: PublisherSequence | None = None,
         cc_keys: tuple[str, ...] = (),
+        kind: type[PublishBatch] = PublishBatch,
     ) -> bool:
         """Like `publish_as_node`, but to a queue. Wait, and return whether all were stored."""
         results: list[PublishResult] = []
@@ -263,7 +265,9 @@ class InProcessChannel(Actor[object]):
             results.append(result)
             done.set()
 
-        self.publish_as_node("", queue, records, on_result, sequence=sequence, cc_keys=cc_keys)
+        self.publish_as_node(
+            "", queue, records, on_result, sequence=sequence, cc_keys=cc_keys, kind=kind
+        )
         await done.wait()
         return results[0].is_stored
 

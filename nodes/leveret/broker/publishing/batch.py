@@ -118,6 +118,8 @@ class PublishBatch:
 
     Messages that exceed the destination's limit stay in the source queue, whatever the overflow
     mode."""
+    is_repeat = False
+    """Whether the messages were accepted before, so that no queue may drop them for their key."""
     stays_in_queue = False
     """Whether the messages are being moved to the end of their own queue."""
 
@@ -399,6 +401,13 @@ class PublishBatch:
                 self.complete()
             else:
                 self.hurry_verification()
+
+
+class RepeatedBatch(PublishBatch):
+    """Messages that an operator puts back into a queue."""
+
+    __slots__ = ()
+    is_repeat = True
 
 
 class BatchReturned:

@@ -226,6 +226,10 @@ class DeadLetterCopy(PublishBatch):
         self.keeps_place = True
         """False if it is larger than the queue, so that it would block its line forever."""
 
+    def is_returning_to(self, uid: int) -> bool:
+        """Return whether the copy's destination, queue `uid`, has dead-lettered it before."""
+        return self.dead_letter.source == uid or self.queue in self.dead_letter.past_queues
+
     def on_queue_deleted(self) -> None:
         """Record that the queue was deleted and hasn't stored the copy."""
         self.is_stored = False

@@ -40,6 +40,7 @@ _RULES: Final[dict[Reason, str]] = {
     "purged": "the queue was purged",
     "cancelled": "an operator removed it",
     "deleted": "the queue was deleted",
+    "duplicate": "an earlier message had the same deduplication key",
 }
 
 
@@ -149,13 +150,14 @@ class RecentDrops:
             return
         with suppress(DamagedEntry, AmqpError):
             entry, offset, size = location
-            record = Record(log.read(entry)[offset : offset + size])
-            drop.exchange = record.exchange
-            drop.routing_key = _printable(record.routing_key)
-            if len(record.header) <= HEADER_BYTES_MAX:
-                properties = Properties.decode(record.header)
-                origin = (properties.headers or {}).get("origin")  # Tasks name their caller.
-                drop.publisher = _printable(properties.user_id or properties.app_id or origin or "")
+            _describe_message(drop, Record(log.read(entry)[offset : offset + size]))
+
+    def on_duplicates(self, features: QueueFeatures, first: bytes, count: int) -> None:
+        """Report that a queue has dropped `count` new messages for their deduplication keys."""
+        if drop := self._add(features.vhost, features.name, "duplicate", count):
+            drop.rule = _RULES["duplicate"]
+            with suppress(AmqpError):
+                _describe_message(drop, Record(first))
 
     def _add(self, vhost: str, name: str, reason: str, count: int) -> Drop | None:
         """Return a new example to fill in, or None if the latest one covers these messages."""
@@ -174,6 +176,15 @@ class RecentDrops:
         ):
             del subjects[next(iter(subjects))]
         return drops[-1]
+
+
+def _describe_message(drop: Drop, record: Record) -> None:
+    drop.exchange = record.exchange
+    drop.routing_key = _printable(record.routing_key)
+    if len(record.header) <= HEADER_BYTES_MAX:
+        properties = Properties.decode(record.header)
+        origin = (properties.headers or {}).get("origin")  # Tasks name their caller.
+        drop.publisher = _printable(properties.user_id or properties.app_id or origin or "")
 
 
 def _printable(value: object) -> str:

@@ -15,9 +15,11 @@ from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.content_header import is_persistent
 from leveret.amqp.delivery import Record
 from leveret.broker.publishing.batch import PublishBatch
-from leveret.consensus import Durability, UnknownReply
+from leveret.consensus import Command, Durability, UnknownReply
+from leveret.transport import Format
 
 from .dead_letters import DeadLetterCopy
+from .duplicates import read_keys, take_released
 from .forwarding import ForwardingGate, keep_order
 from .group_headers import GROUP_HEADER_ENCODED, turns_groups_on
 from .interfaces import UNREACHABLE, removal_durability
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from .leader.base import Leader
     from .logs.shard import Shard
     from .messages import ConfirmedSettle, LeaderEvent
+    from .replicated.seen_keys import MessageKey
 
 COMMAND_BYTES_MAX: Final = 1 << 20
 """The size at which publishes are split into another command, to keep log entries small."""
@@ -204,9 +207,7 @@ class EnqueueBatcher:
             return True
         if self.features.traits.always_admits_tombstones:
             return not any(Record(one).body_size for one in batch.records)
-        return isinstance(batch, DeadLetterCopy) and (
-            batch.dead_letter.source == self._uid or batch.queue in batch.dead_letter.past_queues
-        )
+        return isinstance(batch, DeadLetterCopy) and batch.is_returning_to(self._uid)
 
     def _is_circular(self, batch: PublishBatch) -> bool:
         """Return whether the batch is a dead letter whose source this queue may be waiting for."""
@@ -284,7 +285,8 @@ class EnqueueBatcher:
         if features.is_quorum and not has_attributes:
             has_attributes = may_have_quorum_attributes(records)
         checks = None
-        if limit or has_attributes or is_deduplicated or features.stream is not None:
+        keys = features.deduplication and self._read_keys(batches)
+        if limit or has_attributes or is_deduplicated or keys or features.stream is not None:
             checks = self._checks_for(batches, records, limit, has_attributes=has_attributes)
             self._judge_each(checks, batches, records)
             if self._unproven_ttl_ms and any(batch.needs_verification for batch in batches):
@@ -297,6 +299,8 @@ class EnqueueBatcher:
         is_small = len(records) <= SMALL_COMMAND_MESSAGES_MAX
         if checks and features.stream is not None:
             command = commands.enqueue_stream(self._uid, records, checks)
+        elif checks and keys:
+            command = self._encode_unique(records, checks, keys)
         elif (
             is_small
             and not (checks and checks.provisional)
@@ -339,10 +343,38 @@ class EnqueueBatcher:
         if features.is_quorum and not has_attributes:
             has_attributes = may_have_quorum_attributes(batch.records)
         checks = self._checks_for([batch], batch.records, limit, has_attributes=has_attributes)
-        command = commands.enqueue_as_owner(self._uid, batch.records, fence.number, checks)
+        if keys := features.deduplication and self._read_keys([batch]):
+            command = self._encode_unique(batch.records, checks, keys, fence.number)
+        else:
+            command = commands.enqueue_as_owner(self._uid, batch.records, fence.number, checks)
         # With a limit, a lost reply counts as a refusal.
         stored = partial(self._on_stored, [batch], limit or _UNLESS_BLOCKED)
         self.unapplied.submit(command, stored, Durability.SYNCED, [batch])
+
+    def _read_keys(self, batches: list[PublishBatch]) -> list[MessageKey | None]:
+        """Return the messages' deduplication keys, or [] if none of them has one that counts."""
+        if self._context.cluster_format() < Format.DEDUPLICATION_KEYS:
+            return []  # The previous release has stored this queue's arguments, and ignores them.
+        keys = read_keys(batches, self._uid, self.features)
+        return keys if any(keys) else []
+
+    def _encode_unique(
+        self,
+        records: list[bytes],
+        checks: commands.Checks,
+        keys: list[MessageKey | None],
+        owner_number: int | None = None,
+    ) -> Command:
+        assert self.features.deduplication is not None
+        return commands.enqueue_unique(
+            self._uid,
+            records,
+            checks,
+            number=owner_number,
+            keys=keys,
+            keys_max=self.features.deduplication.keys_max,
+            released=take_released(self._actor_state, self._ref.peek()),
+        )
 
     def _transient_durability(
         self, batches: list[PublishBatch], records: list[bytes]
@@ -427,6 +459,11 @@ class EnqueueBatcher:
         *,
         is_from_log: bool = True,
     ) -> None:
+        if self.features.deduplication is not None:
+            match reply:
+                case ("duplicates", [*positions], other_reply):
+                    self._report_duplicates(batches, set(cast("list[int]", positions)))
+                    reply = other_reply
         if self.gate is not None and is_from_log:
             self.gate.on_reply(batches, is_stored=reply == machine.OK)
             if self._held_count:
@@ -448,6 +485,13 @@ class EnqueueBatcher:
             self.on_queue_deleted(batches)
             return
         self._complete_refused(batches, reply, limit)
+
+    def _report_duplicates(self, batches: list[PublishBatch], positions: set[int]) -> None:
+        first = 0
+        for batch in batches:
+            if own := [at for at in range(len(batch.records)) if first + at in positions]:
+                self._context.drops.on_duplicates(self.features, batch.records[own[0]], len(own))
+            first += len(batch.records)
 
     def on_queue_deleted(self, batches: list[PublishBatch]) -> None:
         """Complete batches that came too late. Those for a delay queue were meant for others."""

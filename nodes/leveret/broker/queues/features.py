@@ -18,8 +18,8 @@ from leveret.broker.policies.merge import (
 )
 from leveret.broker.policies.system_queues import BOUND_SETTINGS, KINDS_WITHOUT_EXPIRY
 from leveret.broker.queue_traits import ORDINARY, QueueTraits
-from leveret.broker.settings.checks import is_valid_rate
-from leveret.broker.settings.table import LOSSY_KEYS
+from leveret.broker.settings.checks import CACHE_SIZE_MAX, is_valid_rate
+from leveret.broker.settings.table import ARGUMENTS, DEDUPLICATION_ARGUMENTS, LOSSY_KEYS
 from leveret.broker.stream_arguments import parse_duration_ms
 from leveret.consensus import Durability
 from leveret.extensions.task_limits import Pace
@@ -85,6 +85,17 @@ class GroupSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class Deduplication:
+    """How a queue recognizes duplicates."""
+
+    header: bytes
+    """The header that has a message's key."""
+    keys_max: int
+    ttl_ms: int | None
+    """How long a key lasts. With None, it lasts while its message is in the queue."""
+
+
+@dataclass(frozen=True, slots=True)
 class QueueFeatures:
     """A queue's effective settings. Times are in milliseconds."""
 
@@ -139,6 +150,7 @@ class QueueFeatures:
     has_ttl_policy: bool = False
     bound: LengthLimit | None = None
     """The limit at which a system queue or stream refuses messages. All stored messages count."""
+    deduplication: Deduplication | None = None
     traits: QueueTraits = ORDINARY
     # Derived values, precomputed because every batch of messages needs them.
     limit: LengthLimit | None = field(init=False, compare=False, repr=False)
@@ -287,6 +299,7 @@ def resolve_features(
         consumer_timeout_ms=number("x-consumer-timeout"),
         ignores_deadlines=ignores_deadlines,
         traits=traits,
+        deduplication=None if system_kind else _deduplication(arguments),
         groups=_group_settings(
             text("x-group-by"), number("x-group-limit"), arguments.get("x-group-rate")
         ),
@@ -320,6 +333,21 @@ def _group_settings(group_by: str | None, limit: int | None, rate: object) -> Gr
     if not (group_by or limit or per_second):
         return None
     return GroupSettings(group_by or GROUP_HEADER, max(limit or 0, 0), per_second)
+
+
+def _deduplication(arguments: Mapping[str, object]) -> Deduplication | None:
+    if arguments.get("x-message-deduplication") is not True:
+        return None
+    given = arguments.keys() & DEDUPLICATION_ARGUMENTS
+    if any(ARGUMENTS[key].check(arguments[key]) for key in given):
+        return None  # Earlier releases stored any value. A guess could drop the wrong messages.
+    header = read_string(arguments, "x-deduplication-header") or "x-deduplication-header"
+    keys_max = read_number(arguments, "x-cache-size")
+    return Deduplication(
+        header.encode("utf-8", "surrogateescape"),
+        CACHE_SIZE_MAX if keys_max is None else keys_max,
+        read_number(arguments, "x-cache-ttl"),
+    )
 
 
 def _subpriorities(arguments: Mapping[str, object], max_priority: int) -> int:

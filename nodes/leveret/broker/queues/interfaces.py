@@ -128,6 +128,8 @@ def removal_durability(features: QueueFeatures, state: QueueState | None) -> Dur
 
     It shares an entry with the next messages, and must not make transient ones wait for the disk.
     """
+    if features.deduplication is not None:
+        return features.durability  # A publisher on another node may need its key at once.
     if (
         state is not None
         and state.transient_entry > state.synced_entry
@@ -381,6 +383,9 @@ class QueueActorState:
         """The messages that a remote leader most recently delivered to local no-ack consumers.
 
         If that leader fails, this node removes them from the queue."""
+        self.left_to_leader: deque[tuple[int, bool]] | None = None
+        """For `duplicates.take_released`: the messages that local consumers have ended but that the
+        leader removes, and whether each is dropped."""
         self.orphaned_dead_letters = 0
         """The number of dead letters still in flight from earlier leader terms of this node."""
 
@@ -388,6 +393,11 @@ class QueueActorState:
     def may_have_held_messages(self) -> bool:
         """Whether this node may have held or settled a message."""
         return bool(self.last_request_number or self.last_led_term)
+
+    def record_left_to_leader(self, sequences: Iterable[int], *, are_dropped: bool) -> None:
+        """Let the next publish free these messages' deduplication keys."""
+        self.left_to_leader = self.left_to_leader or deque(maxlen=RECENT_SEQUENCES_MAX)
+        self.left_to_leader += ((sequence, are_dropped) for sequence in sequences)
 
     def record_rejected(self, sequences: Iterable[int]) -> None:
         """Remember rejected messages for the next leader."""

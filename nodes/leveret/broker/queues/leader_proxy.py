@@ -403,6 +403,8 @@ class LeaderProxy:
         ):
             if consumer.no_ack and self._log.is_durable and not self._log.is_leader:
                 self._actor_state.record_auto_acked(leader_message.sequences)
+            if consumer.no_ack and self._actor_state.features.deduplication is not None:
+                self._actor_state.record_left_to_leader(leader_message.sequences, are_dropped=False)
             required_record = 0
             if self._barrier.is_closed:
                 required_record = self._required_record(consumer, leader_message.sequences)

@@ -19,7 +19,7 @@ class MoveBatch(PublishBatch):
     On completion, it reports how many of them the destination has stored.
     """
 
-    is_from_queue = is_queue_move = True
+    is_from_queue = is_queue_move = is_repeat = True
 
     def __init__(
         self,

@@ -538,6 +538,8 @@ class QueueActor(Actor[QueueMessage]):
         else:
             if self._log.is_durable:
                 self._actor_state.record_rejected(message.sequences)
+            if features.deduplication is not None:
+                self._actor_state.record_left_to_leader(message.sequences, are_dropped=True)
             self._send_in_parts(message)
 
     def _send_in_parts(self, body: protocol.ListsSequences, *, is_urgent: bool = True) -> None:

@@ -182,6 +182,7 @@ class UnappliedPublishes:
             or features.groups
             or features.holders_max
             or features.bound
+            or features.deduplication
             or features.max_length_bytes is not None
             or (ttl_ms is not None and ttl_ms < COUNTED_TTL_MIN_MS)
         ):

@@ -21,6 +21,8 @@ ArgumentCheck = Callable[[object], str | None]
 
 POLICY_NUMBER_MAX: Final = 2**63 - 1
 """The largest count or duration that can be stored."""
+CACHE_SIZE_MAX: Final = 100_000
+"""The most deduplication keys of a queue. A snapshot encodes them in one step."""
 _MAX_AGE_PATTERN: Final = re.compile(r"[0-9]+[YMDhms]")
 
 
@@ -51,6 +53,17 @@ def expires(value: object) -> str | None:
     if problem is None and int(value) > DURATION_MAX_MS:  # type: ignore[call-overload]
         return f"{{value_too_large,{value:d}}}"
     return problem
+
+
+def cache_size(value: object) -> str | None:
+    problem = non_negative(value)
+    if problem is None and int(value) > CACHE_SIZE_MAX:  # type: ignore[call-overload]
+        return f'"a queue remembers at most {CACHE_SIZE_MAX} keys"'
+    return problem
+
+
+def cache_ttl(value: object) -> str | None:
+    return non_negative(value) or (expires(value) if value else None)
 
 
 def _unacceptable_type_error(value: object) -> str:

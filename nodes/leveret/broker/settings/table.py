@@ -356,6 +356,34 @@ SETTINGS: Final = (
         LOWER_WINS,
     ),
     Setting(
+        "message-deduplication",
+        "boolean",
+        "[Drops duplicates](../guides/duplicates.md) by a header.",
+        Argument(bool, checks.boolean, accepted_by=QUEUES, compared_for=QUEUES),
+        None,
+    ),
+    Setting(
+        "deduplication-header",
+        "header name",
+        "The header with the deduplication key. The default is `x-deduplication-header`.",
+        Argument(str, checks.header_name, accepted_by=QUEUES, compared_for=QUEUES),
+        None,
+    ),
+    Setting(
+        "cache-size",
+        f"0 to {checks.CACHE_SIZE_MAX:,}",
+        "The most deduplication keys that the queue remembers. The default is the maximum.",
+        Argument(int, checks.cache_size, accepted_by=QUEUES, compared_for=QUEUES),
+        None,
+    ),
+    Setting(
+        "cache-ttl",
+        "ms, at most ten years",
+        "How long a deduplication key lasts. By default, it ends with its message.",
+        Argument(int, checks.cache_ttl, accepted_by=QUEUES, compared_for=QUEUES),
+        None,
+    ),
+    Setting(
         "max-age",
         "an [age](../guides/streams.md#read), such as `7D`",
         "Deletes older messages.",
@@ -628,6 +656,9 @@ SETTINGS: Final = (
 """If several arguments are invalid or differ, the error names the first in this order."""
 
 ARGUMENTS: Final = {f"x-{one.name}": one.argument for one in SETTINGS if one.argument}
+DEDUPLICATION_ARGUMENTS: Final = frozenset(
+    {"x-message-deduplication", "x-deduplication-header", "x-cache-size", "x-cache-ttl"}
+)
 POLICY_KEYS: Final = {one.name: one.policy_key for one in SETTINGS if one.policy_key}
 PRECEDENCES: Final = {row.name: row.wins for row in SETTINGS if row.wins}
 LOSSY_KEYS: Final = frozenset(key for key, one in POLICY_KEYS.items() if one.risk == "lossy")

@@ -205,6 +205,8 @@ class _ShardReplay(_GroupReplay):
             ranges = commands.from_bounds(decoded.bounds)
             trusted = [(low, min(high, last)) for low, high in ranges if low <= last]
             command = replace(decoded, bounds=commands.to_bounds(trusted)).encode()
+        if self.gap_after_ms is not None and (state := self.machine.queues.get(decoded.uid)):
+            state.seen_keys = None  # The lost commands may have freed any of them.
         self.machine.apply(index, self.stamp_ms, command, offset)
         self.machine.take_effects()
 

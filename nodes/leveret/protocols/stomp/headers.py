@@ -146,6 +146,8 @@ TIMEOUT_HEADER: Final = "x-consumer-timeout"
 """In a SUBSCRIBE frame, this header concerns only the subscription."""
 _ALSO_MESSAGE_HEADERS: Final = ("x-group-limit", "x-group-rate")
 """In a SEND frame without `x-group-by`, these headers concern only the message's group."""
+_KEY_HEADERS: Final = ("x-deduplication-header", "x-cache-ttl")
+"""In a SEND frame, these headers concern only the message's deduplication key."""
 
 
 def queue_arguments(frame: Frame) -> dict[str, Value]:
@@ -158,6 +160,7 @@ def queue_arguments(frame: Frame) -> dict[str, Value]:
     for_others: tuple[str, ...] = (TIMEOUT_HEADER,)
     if frame.command == "SEND":
         for_others = () if "x-group-by" in frame.headers else _ALSO_MESSAGE_HEADERS
+        for_others += _KEY_HEADERS
     for name, text in frame.headers.items():
         kind = QUEUE_ARGUMENT_TYPES.get(name)
         if kind is None or name in for_others:

@@ -16,6 +16,7 @@ from leveret.broker.arguments import (
     check_equivalent_arguments,
     check_equivalent_properties,
     check_queue_arguments,
+    check_queue_format,
     decode_arguments,
     with_default_queue_type,
 )
@@ -133,6 +134,7 @@ async def declare_queue(
             exclusive=exclusive,
             auto_delete=auto_delete,
         )
+        check_queue_format(table, name, channel.services.catalog.model.format)
         if not name:
             name = f"amq.gen-{encode_name_suffix(channel.services.random_bytes(16))}"
         await check_permission(channel, "queue", name, "configure")

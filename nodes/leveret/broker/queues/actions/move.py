@@ -212,7 +212,8 @@ class _MoveTask:
             or (not self._action.keeps_eta and _cancels_eta(leader, destination, sequence))
             for sequence in self._sequences
         )
-        if destination.is_in_same_log and not changes_messages:
+        needs_keys = destination.features.deduplication is not None  # `Move` has none.
+        if destination.is_in_same_log and not (changes_messages or needs_keys):
             acquire_fencing_token(leader, self._move_within_shard, self._fail)
         else:
             bounds = [bound for pair in to_ranges(self._sequences) for bound in pair]

@@ -28,6 +28,7 @@ Reason = Literal[
     "damaged",
     "retried",
     "failed",
+    "duplicate",
 ]
 """Why a message has left its queue. The positions are stored, so add new reasons at the end."""
 Fate = Literal["ended", "forwarded", "unroutable", "cycle", "refused", "stayed"]
@@ -38,7 +39,9 @@ A retry that has "stayed" is counted like a removal, although it is none."""
 _REASONS: Final[tuple[Reason, ...]] = get_args(Reason)
 _FATES: Final[tuple[Fate, ...]] = get_args(Fate)
 _FATES_MAX: Final = 8
-DROP_REASONS: Final = frozenset(_REASONS[_REASONS.index("expired") : _REASONS.index("retried")])
+DROP_REASONS: Final = frozenset[Reason](
+    (*_REASONS[_REASONS.index("expired") : _REASONS.index("retried")], "duplicate")
+)
 """The reasons that destroy an unfinished message, unless another queue takes it."""
 
 
@@ -52,6 +55,11 @@ def decode_removal(removal_code: int) -> tuple[Reason, Fate]:
     return _REASONS[removal_code // _FATES_MAX], _FATES[removal_code % _FATES_MAX]
 
 
+def is_drop(removal_code: int) -> bool:
+    """Return whether such a removal drops a message, or makes it a dead letter."""
+    return _REASONS[removal_code // _FATES_MAX] in DROP_REASONS
+
+
 DROP_CODES: Final = frozenset(
     encode_removal(reason, fate)
     for reason in DROP_REASONS
@@ -60,6 +68,8 @@ DROP_CODES: Final = frozenset(
 )
 ACKNOWLEDGED: Final = encode_removal("acknowledged")
 AUTO_ACKNOWLEDGED: Final = encode_removal("auto_acknowledged")
+DUPLICATE: Final = encode_removal("duplicate")
+"""Such a message counts as received and removed, although it never gets a sequence number."""
 REPLACED: Final = encode_removal("retried")
 REPORTED: Final = encode_removal("failed")
 RETRIED_IN_PLACE: Final = encode_removal("retried", "stayed")

@@ -29,6 +29,7 @@ from .admission import Kinds
 from .chunks import AllowedUserId
 from .incoming import PublisherRange
 from .message_attributes import MessageAttributes
+from .seen_keys import MessageKey
 from .state import Range
 
 Bounds = Sequence[int]
@@ -177,6 +178,31 @@ class EnqueueTransient(AddMessages, tag=59):
     submitted_term: int
     publishers: Sequence[str] | UnsetType = UNSET
     origins: Sequence[int] | UnsetType = UNSET
+    attributes: Sequence[bytes] | None = None
+    limit: LengthLimit | None = None
+    kinds: Kinds | None = None
+    term: int = 0
+    counts_all: bool = False
+    provisional: tuple[bytes, int] | None = None
+
+
+@_declare(Format.DEDUPLICATION_KEYS, Waits.NEW_MESSAGES, creates_queue=True)
+class AdmitUnique(AddMessages, tag=93):
+    """Like `Admit`, but drop the messages whose key the queue has seen (see `seen_keys`).
+
+    If there are any, reply ("duplicates", their positions, the reply of `Admit`).
+    """
+
+    number: int | None
+    """If set, the command is checked like `EnqueueAsOwner`."""
+    keys: Sequence[tuple[bytes, int | None, bool] | None]
+    """The `MessageKey` of each message that has one."""
+    keys_max: int
+    finished: Sequence[int]
+    dropped: Sequence[int]
+    """These two name messages that are about to leave, and whose keys are released first."""
+    publishers: Sequence[str]
+    origins: Sequence[int]
     attributes: Sequence[bytes] | None = None
     limit: LengthLimit | None = None
     kinds: Kinds | None = None
@@ -646,12 +672,26 @@ def enqueue_as_owner(uid: int, records: Sequence[bytes], number: int, checks: Ch
     return _add_messages(EnqueueAsOwner, uid, records, checks, number)
 
 
+def enqueue_unique(
+    uid: int,
+    records: Sequence[bytes],
+    checks: Checks,
+    *,
+    number: int | None,
+    keys: Sequence[MessageKey | None],
+    keys_max: int,
+    released: tuple[Sequence[int], Sequence[int]],
+) -> Command:
+    """Return the command that appends those of `records` whose keys are new."""
+    return _add_messages(AdmitUnique, uid, records, checks, number, keys, keys_max, *released)
+
+
 def _add_messages(
     kind: type[AddMessages],
     uid: int,
     records: Sequence[bytes],
     checks: Checks | None,
-    *own_fields: int,
+    *own_fields: object,
 ) -> Command:
     """Encode a command. own_fields: those between `sizes` and the checks."""
     lengths = [*map(len, records)]

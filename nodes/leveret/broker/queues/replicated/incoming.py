@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from .admission import MessageKind, Presumed
 from .deduplication import DeduplicationTable
 from .ranges import to_ranges
+from .seen_keys import MessageKey, SeenKeys
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Sequence
 
     from leveret.broker.queues.features import LengthLimit
 
@@ -35,7 +36,16 @@ class PublisherRange(NamedTuple):
 class IncomingMessages:
     """Consecutive messages in a log entry that are about to be appended to a queue."""
 
-    __slots__ = ("_entry", "_offset", "_sizes", "_stamp_ms", "attributes")
+    __slots__ = (
+        "_entry",
+        "_offset",
+        "_sizes",
+        "_stamp_ms",
+        "attributes",
+        "duplicates",
+        "keys",
+        "keys_max",
+    )
 
     def __init__(self, entry: int, offset: int, sizes: array[int], stamp_ms: int) -> None:
         """The messages start at byte `offset` of log entry `entry`, and have these `sizes`."""
@@ -45,6 +55,11 @@ class IncomingMessages:
         self._stamp_ms = stamp_ms
         self.attributes: AttributeColumns = {}
         """The messages' expiry times, due times, priorities and body sizes."""
+        self.keys: Sequence[tuple[bytes, int | None, bool] | None] = ()
+        """The messages' deduplication keys, if any has one. `append_to` ignores them."""
+        self.keys_max = 0
+        self.duplicates: list[int] = []
+        """The positions of the messages that were dropped for their key."""
 
     def append_to(self, queue: QueueState, publisher_ranges: Iterable[PublisherRange]) -> None:
         """Append the messages to `queue`, skipping duplicates."""
@@ -60,29 +75,38 @@ class IncomingMessages:
         self,
         queue: QueueState,
         publisher_ranges: Iterable[PublisherRange],
-        limit: LengthLimit,
+        limit: LengthLimit | None,
         *,
         counts_all: bool = False,
     ) -> int:
         """Append messages until the queue is full. Return how many were stored or were duplicates.
 
         Appending stops at the first message that doesn't fit, so that later ones can't overtake it.
-        This is for bounds and owners. Other publishes go through `admit`.
+        This is for bounds, owners and keys. Other publishes go through `admit`.
         """
         bodies = self.attributes.get("body")
         done = 0
+        offsets = list(accumulate(self._sizes, initial=self._offset))
         for origin in publisher_ranges:
             for number in range(origin.first, origin.stop):
                 body = 0 if bodies is None else bodies[done]
+                is_duplicate = self.keys and self._has_seen_key(queue, done)
                 if (
-                    exceeds(limit, queue.live_count + 1, queue.size_bytes + self._sizes[done])
-                    if counts_all
-                    else is_full(queue, limit, body)
+                    limit is not None
+                    and not is_duplicate
+                    and (
+                        exceeds(limit, queue.live_count + 1, queue.size_bytes + self._sizes[done])
+                        if counts_all
+                        else is_full(queue, limit, body)
+                    )
                 ):
                     return done
                 single = [PublisherRange(origin.publisher, number, number + 1)]
                 for _ in self._new_spans(queue, single):
-                    self._append_spans(queue, [[done, done + 1]])
+                    if is_duplicate:
+                        self.duplicates.append(done)
+                    else:
+                        self._append_one(queue, done, offsets[done])
                 done += 1
         return done
 
@@ -112,16 +136,20 @@ class IncomingMessages:
             if queue.deduplication is not None and queue.deduplication.has(publisher, number):
                 continue
             kind = kinds[at]
-            if (refused and kind == MessageKind.MOVED) or (
-                is_full(queue, limit, bodies[at]) and needs_room(queue, kind, self._stamp_ms)
+            is_duplicate = self.keys and self._has_seen_key(queue, at)
+            if not is_duplicate and (
+                (refused and kind == MessageKind.MOVED)
+                or (is_full(queue, limit, bodies[at]) and needs_room(queue, kind, self._stamp_ms))
             ):
                 refused.append(at)
                 continue
             if publisher:
                 queue.deduplication = queue.deduplication or DeduplicationTable()
                 queue.deduplication.add(publisher, number, number + 1, self._stamp_ms)
-            columns = {name: column[at : at + 1] for name, column in self.attributes.items()}
-            queue.append(self._entry, offsets[at], self._sizes[at : at + 1], columns)
+            if is_duplicate:
+                self.duplicates.append(at)
+                continue
+            self._append_one(queue, at, offsets[at])
             is_deliverable = kind == MessageKind.ORDINARY
             if isinstance(kind, tuple) and not dues[at]:
                 group, group_limit = kind
@@ -140,6 +168,19 @@ class IncomingMessages:
             presumed_bytes += bodies[at]
         queue.presumed = Presumed(presumed_count, presumed_bytes, used_credit)
         return refused
+
+    def _has_seen_key(self, queue: QueueState, at: int) -> bool:
+        if (fields := self.keys[at]) is None or queue.seen_keys is None:
+            return False
+        key = MessageKey(*fields)
+        return not key.is_repeat and queue.seen_keys.has(key.digest, queue, self._stamp_ms)
+
+    def _append_one(self, queue: QueueState, at: int, offset: int) -> None:
+        columns = {name: column[at : at + 1] for name, column in self.attributes.items()}
+        sequence = queue.append(self._entry, offset, self._sizes[at : at + 1], columns)
+        if self.keys and self.keys_max and (fields := self.keys[at]) is not None:
+            queue.seen_keys = queue.seen_keys or SeenKeys()
+            queue.seen_keys.add(MessageKey(*fields), sequence, self._stamp_ms, self.keys_max)
 
     def _new_spans(
         self, queue: QueueState, publisher_ranges: Iterable[PublisherRange]

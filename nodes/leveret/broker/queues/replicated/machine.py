@@ -31,7 +31,7 @@ from leveret.storage import NewerFormat
 from . import commands, stream_commands
 from .admission import Intake, Presumed
 from .arrivals import ArrivalTimes
-from .balance import Totals
+from .balance import DUPLICATE, Totals
 from .commands import COMMANDS, HEAD_LENGTH, QueueCommand, Waits, from_bounds, unpack_sizes
 from .incoming import IncomingMessages, PublisherRange, move_messages
 from .labels import add_span, span_index
@@ -270,7 +270,12 @@ class ShardMachine:
         self,
         queue: QueueState,
         origin: _Origin,
-        command: commands.AddChecked | commands.EnqueueTransient | commands.EnqueueAsOwner,
+        command: (
+            commands.AddChecked
+            | commands.EnqueueTransient
+            | commands.EnqueueAsOwner
+            | commands.AdmitUnique
+        ),
     ) -> object:
         """Append the messages that aren't duplicates, and that fit."""
         flat = command.origins
@@ -296,11 +301,16 @@ class ShardMachine:
             )
             if any(len(column) != len(sizes) for column in incoming.attributes.values()):
                 return INVALID
+        if type(command) is commands.AdmitUnique:
+            if len(command.keys) != len(sizes):
+                return INVALID
+            incoming.keys = command.keys
+            incoming.keys_max = command.keys_max
         reply: object = OK
         taken = len(sizes)
-        if command.limit is None:
+        if command.limit is None and not incoming.keys:
             incoming.append_to(queue, ranges)
-        elif command.kinds is None:
+        elif command.limit is None or command.kinds is None:
             taken = incoming.append_until_full(
                 queue, ranges, command.limit, counts_all=command.counts_all
             )
@@ -309,6 +319,11 @@ class ShardMachine:
         elif refused := incoming.admit(queue, ranges, command.limit, command.kinds, command.term):
             reply = ("refused", tuple(refused))
             taken -= len(refused)
+        if incoming.duplicates:
+            count = len(incoming.duplicates)
+            queue.removal_counts[DUPLICATE] = queue.removal_counts.get(DUPLICATE, 0) + count
+            reply = "duplicates", tuple(incoming.duplicates), reply
+            taken -= count
         queue.duplicate_count += taken - (queue.next_sequence - first)
         if queue.next_sequence > first:
             self._effects.append(Enqueued(queue.uid, first, queue.next_sequence - first))
@@ -318,6 +333,15 @@ class ShardMachine:
                     first, queue.next_sequence, max(deadlines), ttl_ms
                 )
         return reply
+
+    def _enqueue_unique(
+        self, queue: QueueState, origin: _Origin, command: commands.AdmitUnique
+    ) -> object:
+        queue.release_keys(command.finished, are_dropped=False)
+        queue.release_keys(command.dropped, are_dropped=True)
+        if command.number is None:
+            return self._enqueue_checked(queue, origin, command)
+        return self._enqueue_as_owner(queue, origin, command)
 
     def _enqueue_transient(
         self, queue: QueueState, origin: _Origin, command: commands.EnqueueTransient
@@ -629,8 +653,12 @@ class ShardMachine:
         return OK
 
     def _enqueue_as_owner(
-        self, queue: QueueState, origin: _Origin, command: commands.EnqueueAsOwner
+        self,
+        queue: QueueState,
+        origin: _Origin,
+        command: commands.EnqueueAsOwner | commands.AdmitUnique,
     ) -> object:
+        assert command.number is not None
         if (owner := _renewed_owner(queue, command.number)) is None:
             return STALE
         owner.replaced_claims_ms = ()
@@ -737,6 +765,7 @@ class ShardMachine:
             _handle(commands.EnqueueWithAttributes, _enqueue_checked),
             _handle(commands.EnqueueStream, _enqueue_stream),
             _handle(commands.Admit, _enqueue_checked),
+            _handle(commands.AdmitUnique, _enqueue_unique),
             _handle(commands.EnqueueTransient, _enqueue_transient),
             _handle(commands.AdvanceWatermark, _advance_watermark),
             _handle(commands.AdvanceDueWatermark, _advance_due_watermark),

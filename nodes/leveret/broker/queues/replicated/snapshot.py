@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 SNAPSHOT_VERSION: Final = 14
 """Snapshots of lower versions only lack some fields, so they have the same reader."""
 PREVIOUS_VERSION: Final = 13
-"""It has no trashes and no `excused_counts`, and the previous release can read it."""
+"""It has no trashes, `excused_counts` or `seen_keys`, and the previous release can read it."""
 ENTRIES_PER_BUCKET: Final = 512
 """Live entries are sorted in buckets of this many consecutive indexes, one bucket in each step."""
 
@@ -59,7 +59,7 @@ class SnapshotWriter:
         queue = self._unsaved.pop(uid, None)
         if queue is not None:
             if self._encodes:
-                if queue.excused_counts or is_trash(uid):
+                if queue.excused_counts or queue.seen_keys or is_trash(uid):
                     self._version = SNAPSHOT_VERSION
                 wire = queue.to_wire()
                 pack = self._packer.pack

@@ -26,10 +26,11 @@ from msgspec.structs import astuple
 
 from .admission import Intake, Presumed
 from .arrivals import ArrivalTimes
-from .balance import RETRIED_IN_PLACE, Totals
+from .balance import DUPLICATE, RETRIED_IN_PLACE, Totals, is_drop
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
 from .owners import Owners
+from .seen_keys import SeenKeys
 from .sessions import DISCARDING_CODES, EXPIRED, StoredSessions
 from .speculation import Speculation
 from .stream_state import StreamState
@@ -260,6 +261,7 @@ class QueueState:
         "removal_counts",
         "requeue_counts",
         "retries",
+        "seen_keys",
         "sessions",
         "size_bytes",
         "speculation",
@@ -297,7 +299,9 @@ class QueueState:
         self.deduplication: DeduplicationTable | None = None
         """The deduplication state, or None until an idempotent publisher uses the queue."""
         self.duplicate_count = 0
-        """How many duplicates this replica has dropped since it was loaded. It isn't stored."""
+        """How many resent messages this replica has dropped since it was loaded. Not stored."""
+        self.seen_keys: SeenKeys | None = None
+        """None while the queue remembers no deduplication key."""
         self.purge_counts: tuple[tuple[str, int], ...] = ()
         """The IDs of the latest purges, oldest first, and how many messages each has removed."""
         self.purge_marks: set[int] | None = None
@@ -611,6 +615,9 @@ class QueueState:
             for low, high in removed:
                 for sequence in self.notes.keys() & range(low, high + 1):
                     del self.notes[sequence]
+        if self.seen_keys is not None:
+            for low, high in removed:
+                self.release_keys(range(low, high + 1), are_dropped=is_drop(removal_code))
         if self.purge_marks:
             for low, high in removed:
                 self.forget_purge_marks(range(low, high + 1))
@@ -624,6 +631,12 @@ class QueueState:
             if self.keys is not None:
                 self.keys.sweep(count, self.first_sequence)
         return removed
+
+    def release_keys(self, sequences: Iterable[int], *, are_dropped: bool) -> None:
+        """Forget the deduplication keys that end because these messages leave."""
+        if self.seen_keys is not None:
+            self.seen_keys.release(sequences, are_dropped=are_dropped)
+            self.seen_keys = self.seen_keys or None
 
     def retry(self, sequence: int, due_ms: int, retry: RetryState, deadline_ms: int = 0) -> None:
         """Delay a live message, and replace its deadline. With 0 attempts, it is only postponed."""
@@ -661,9 +674,8 @@ class QueueState:
 
     def totals(self) -> Totals:
         """Return how many messages the queue has received, still has, and has removed."""
-        return Totals(
-            self.received_count, self.live_count, tuple(sorted(self.removal_counts.items()))
-        )
+        received = self.received_count + self.removal_counts.get(DUPLICATE, 0)
+        return Totals(received, self.live_count, tuple(sorted(self.removal_counts.items())))
 
     @property
     def has_operator_state(self) -> bool:
@@ -1157,6 +1169,11 @@ _OPTIONAL_FIELDS: Final = (
         is_present=attrgetter("excused_counts"),
         encode=lambda state: sorted(state.excused_counts.items()),
         decode=lambda wire: {"excused_counts": dict(wire)},
+    ),
+    _OptionalField(
+        is_present=attrgetter("seen_keys"),
+        encode=lambda state: state.seen_keys and state.seen_keys.to_wire(),
+        decode=lambda wire: {"seen_keys": SeenKeys(wire)},
     ),
 )
 

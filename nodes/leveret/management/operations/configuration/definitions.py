@@ -11,7 +11,10 @@ from typing import Any, Final
 
 import msgspec
 
+from leveret.amqp.errors import AmqpError
+from leveret.broker.arguments import check_queue_format, decode_arguments
 from leveret.broker.global_parameters import storage_vhost
+from leveret.catalog.commands import DeclareQueue
 from leveret.management.operations.access_rules import ADMINISTRATOR
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import (
@@ -126,6 +129,12 @@ async def import_definitions(context: NodeContext, definitions: Definitions) -> 
         )
         if not already_exists(model, command)
     ]
+    for _, command in pairs:
+        if isinstance(command, DeclareQueue):
+            try:
+                check_queue_format(decode_arguments(command.arguments), command.name, model.format)
+            except AmqpError as error:
+                raise OperationError("refused", error.reply_text) from None
     replies = await change_catalog_batch(context, [command for _, command in pairs])
     outcomes = [reply.outcome for reply in replies if not isinstance(reply, OperationError)]
     return ImportResult(

@@ -1,0 +1,102 @@
+"""The publisher's side of deduplication by a header. The log decides (`replicated/seen_keys.py`).
+
+Where in doubt, a message gets in: a duplicate is better than a loss.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from leveret.amqp.content_header import find_header
+from leveret.amqp.delivery import Record
+from leveret.amqp.errors import AmqpError
+from leveret.amqp.fields import Timestamp, decode_value
+from leveret.broker.routing.delays import DURATION_MAX_MS
+
+from . import protocol
+from .dead_letters import DeadLetterCopy
+from .messages import Settle
+from .replicated.balance import is_drop
+from .replicated.seen_keys import MessageKey
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from leveret.broker.publishing.batch import PublishBatch
+
+    from .features import QueueFeatures
+    from .interfaces import QueueActorState
+
+DIGEST_BYTES: Final = 16
+_TTL_HEADER: Final = b"x-cache-ttl"
+
+
+def read_keys(
+    batches: Iterable[PublishBatch], uid: int, features: QueueFeatures
+) -> list[MessageKey | None]:
+    """Return the key of each message that arrives at queue `uid`, or None if it has none."""
+    keys = []
+    for batch in batches:
+        is_repeat = batch.is_repeat or (
+            isinstance(batch, DeadLetterCopy) and batch.is_returning_to(uid)
+        )
+        for record in batch.records:
+            try:
+                keys.append(_read_key(Record(record).header, features, is_repeat=is_repeat))
+            except AmqpError:
+                keys.append(None)  # a malformed table has no key
+    return keys
+
+
+def _read_key(header: bytes, features: QueueFeatures, *, is_repeat: bool) -> MessageKey | None:
+    settings = features.deduplication
+    assert settings is not None
+    encoded = find_header(header, settings.header)
+    value = decode_value(encoded) if encoded else None
+    if not encoded or value is None or value is False:
+        return None
+    if isinstance(value, int) and not isinstance(value, bool | Timestamp):
+        encoded = b"#%d" % value  # Clients choose different integer types.
+    ttl_ms = _read_count(header, _TTL_HEADER)
+    ttl_ms = settings.ttl_ms if ttl_ms is None else min(ttl_ms, DURATION_MAX_MS)
+    is_repeat = is_repeat or any(
+        _read_count(header, one) for one in features.traits.attempt_headers
+    )
+    if is_repeat and ttl_ms is not None:
+        return None  # The key's time runs from the first message.
+    return MessageKey(blake2b(encoded, digest_size=DIGEST_BYTES).digest(), ttl_ms, is_repeat)
+
+
+def _read_count(header: bytes, name: bytes) -> int | None:
+    """Return a header's value if it is a whole number. STOMP and MQTT send it as text."""
+    encoded = find_header(header, name) if name in header else None
+    value = decode_value(encoded) if encoded else None
+    if isinstance(value, str) and value.isdecimal() and len(value) < 19:
+        return int(value)
+    if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
+        return int(value)
+    return None
+
+
+def take_released(
+    actor_state: QueueActorState, mailbox: Iterable[object]
+) -> tuple[list[int], list[int]]:
+    """Return the messages that this node's consumers have finished, and those they have dropped.
+
+    Their removals may reach the log after a publish that the client sent later. So the publish
+    frees their keys itself. Removing them first instead could lose a message whose copy it is.
+    """
+    finished: list[int] = []
+    dropped: list[int] = []
+    for removal_code, sequences in actor_state.pending_removals.items():
+        (dropped if is_drop(removal_code) else finished).extend(sequences)
+    for message in mailbox:
+        if isinstance(message, Settle):
+            finished += message.sequences
+        elif isinstance(message, protocol.Reject):
+            dropped += message.sequences
+    for sequence, is_dropped in actor_state.left_to_leader or ():
+        (dropped if is_dropped else finished).append(sequence)
+    actor_state.left_to_leader = None
+    return finished, dropped

@@ -1,0 +1,266 @@
+"""A queue with `x-message-deduplication` drops what repeats a key, and nothing else."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import trio
+
+from leveret.amqp.fields import Long, encode_table
+from leveret.broker.queues.features import resolve_features
+from leveret.broker.queues.replicated import commands
+from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.broker.queues.replicated.machine import ShardMachine
+from leveret.broker.queues.replicated.seen_keys import MessageKey
+from leveret.catalog.commands import DeclareQueue
+from leveret.client import Channel, ClientError, Properties, connect
+from leveret.testing import cluster
+from tests.support.http_api import managed
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+KEY = "x-deduplication-header"
+ON = {"x-message-deduplication": True}
+FOR_A_MINUTE = {**ON, "x-cache-ttl": 60_000}
+
+
+@asynccontextmanager
+async def queue(arguments: Any = ON, *, durable: bool = True) -> AsyncIterator[Channel]:
+    async with cluster(1) as nodes, connect(nodes.url) as client, client.channel() as channel:
+        await channel.declare_queue("q", durable=durable, arguments=arguments)
+        yield channel
+
+
+async def send(channel: Channel, *keys: Any, to: str = "q", **headers: Any) -> None:
+    for key in keys:
+        properties = Properties(headers={KEY: key, **headers})
+        await channel.publish(str(key).encode(), to, properties=properties)
+
+
+async def drain(channel: Channel) -> str:
+    bodies = []
+    while message := await channel.get("q"):
+        bodies.append(message.body.decode())
+        await message.ack()
+    return " ".join(bodies)
+
+
+@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize(
+    ("arguments", "keys", "expected"),
+    [
+        (ON, "aaba", "a b"),
+        ({"x-message-deduplication": False}, "aa", "a a"),
+        ({"x-cache-size": 9}, "aa", "a a"),
+        ({**ON, "x-cache-size": 2}, "abacab", "a b c a b"),
+        ({**ON, "x-cache-size": 0}, "aa", "a a"),
+        ({**ON, "x-cache-ttl": 0}, "aa", "a a"),
+        ({**ON, KEY: "other"}, "aa", "a a"),
+        (ON, [1, Long(1), "1", True, "", ""], "1 1 True "),
+        (ON, [None, None, False, False], "None None False False"),
+    ],
+)
+async def test_which_messages_are_stored(
+    arguments: Any, keys: Any, expected: str, *, durable: bool
+) -> None:
+    async with queue(arguments, durable=durable) as channel:
+        await send(channel, *keys)
+
+        assert await drain(channel) == expected
+
+
+async def test_a_key_lasts_until_its_message_is_acknowledged() -> None:
+    async with queue({**ON, KEY: "order"}) as channel:
+        await send(channel, "first", order=1)
+        message = await channel.get("q")
+        await send(channel, "early", order=1)
+        await message.ack()
+        await send(channel, "late", order=1)
+
+        assert await drain(channel) == "late"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "headers"),
+    [
+        (FOR_A_MINUTE, {}),
+        (FOR_A_MINUTE, {"x-cache-ttl": "soon"}),
+        (ON, {"x-cache-ttl": "60000"}),
+        ({**ON, "x-cache-ttl": 1}, {"x-cache-ttl": 60_000}),
+    ],
+)
+async def test_a_key_with_a_time_outlasts_its_message(arguments: Any, headers: Any) -> None:
+    async with queue(arguments) as channel:
+        found = []
+        for _ in range(3):
+            await send(channel, "a", **headers)
+            found.append(await drain(channel))
+            await trio.sleep(40)
+
+        assert found == ["a", "", "a"]
+
+
+async def test_an_expired_message_has_no_key_although_it_is_still_held() -> None:
+    async with queue({**ON, "x-message-ttl": 1_000}) as channel:
+        await send(channel, "a")
+        assert await channel.get("q")
+        await trio.sleep(2)
+        await send(channel, "a")
+
+        assert await drain(channel) == "a"
+
+
+async def test_a_full_queue_confirms_a_duplicate_and_keeps_no_refused_key() -> None:
+    full = {**FOR_A_MINUTE, "x-max-length": 1, "x-overflow": "reject-publish"}
+    async with queue(full) as channel:
+        await send(channel, "a", "a")
+        with pytest.raises(ClientError):
+            await send(channel, "b")
+        assert await drain(channel) == "a"
+        await send(channel, "b")
+
+        assert await drain(channel) == "b"
+
+
+@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize("ending", ["ack", "reject", "no-ack"])
+async def test_a_publish_right_after_the_end_of_its_predecessor_is_stored(
+    ending: str, *, durable: bool
+) -> None:
+    arguments = {**ON, "x-dead-letter-exchange": "amq.fanout"}
+    async with cluster(3) as nodes:
+        for url in nodes.urls:
+            async with connect(url) as client, client.channel() as channel:
+                await channel.declare_queue("q", durable=durable, arguments=arguments)
+                await send(channel, "a")
+                async with channel.consume("q", no_ack=ending == "no-ack") as messages:
+                    for left in reversed(range(4)):
+                        with trio.fail_after(5):
+                            message = await anext(messages)
+                        if ending != "no-ack":
+                            await (
+                                message.ack() if ending == "ack" else message.reject(requeue=False)
+                            )
+                        await send(channel, *"a"[:left])
+
+
+@pytest.mark.parametrize("arguments", [ON, FOR_A_MINUTE])
+@pytest.mark.parametrize("route", ["q", "detour"])
+async def test_a_dead_letter_that_returns_is_no_duplicate(arguments: Any, route: str) -> None:
+    back = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q"}
+    async with queue({**arguments, **back, "x-dead-letter-routing-key": route}) as channel:
+        await channel.declare_queue("detour", arguments={**back, "x-message-ttl": 0})
+        await send(channel, "a")
+        await (await channel.get("q")).reject(requeue=False)
+        await trio.sleep(1)
+
+        assert await drain(channel) == "a"
+
+
+@pytest.mark.parametrize("arguments", [ON, FOR_A_MINUTE])
+@pytest.mark.parametrize(
+    ("headers", "expected"),
+    [
+        ({"x-leveret-attempts": 1}, "a a"),
+        ({"x-postponed": 1}, "a a"),
+        ({"task": "feed", "retries": 1}, "a a"),
+        ({"task": "feed", "retries": 0}, "a"),
+    ],
+)
+async def test_a_retry_is_no_duplicate(arguments: Any, headers: Any, expected: str) -> None:
+    async with queue(arguments) as channel:
+        await send(channel, "a")
+        await send(channel, "a", **headers)
+
+        assert await drain(channel) == expected
+
+
+async def test_duplicates_show_in_the_balance_and_the_drops() -> None:
+    async with managed() as here, connect(here.cluster.url) as client, client.channel() as channel:
+        await channel.declare_queue("q", arguments=ON)
+        await send(channel, *"aaab")
+
+        balance = (await here.api.get("/api/queues/%2F/q"))["balance"]
+        [drop] = await here.api.get("/api/drops/%2F")
+
+    assert (balance["received"], balance["present"]) == (4, 2)
+    assert balance["removed"] == balance["dropped"] == {"duplicate": 2}
+    assert (drop["reason"], drop["count"], drop["routing_key"]) == ("duplicate", 2, "q")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"x-message-deduplication": "true"},
+        {"x-cache-size": 100_001},
+        {"x-cache-ttl": -1},
+        {"x-cache-ttl": 2**62},
+        {KEY: ""},
+    ],
+)
+async def test_an_invalid_value_is_refused_and_turns_it_off_in_a_stored_queue(
+    arguments: Any,
+) -> None:
+    async with queue() as channel:
+        with pytest.raises(ClientError, match=f"invalid arg '{next(iter(arguments))}'"):
+            await channel.declare_queue("other", arguments=ON | arguments)
+
+    stored = resolve_features(ON | arguments, vhost="/", name="q", auto_delete=False)
+    assert stored.deduplication is None
+
+
+async def test_a_redeclaration_may_leave_it_out_but_not_add_it() -> None:
+    async with queue(FOR_A_MINUTE) as channel:
+        await channel.declare_queue("q")
+        await channel.declare_queue("plain")
+        await channel.declare_queue("plain", arguments={"x-message-deduplication": False})
+        with pytest.raises(ClientError, match="inequivalent arg 'x-message-deduplication'"):
+            await channel.declare_queue("plain", arguments=ON)
+
+
+async def test_the_old_format_refuses_a_new_queue_and_keeps_a_stored_one_as_it_was() -> None:
+    async with managed() as here, connect(here.cluster.url) as client, client.channel() as channel:
+        [node] = (parts.services for parts in here.parts.values())
+        catalog = node.catalog
+        with patch.object(catalog.model, "format", 12):
+            await catalog.change(
+                DeclareQueue(
+                    "/", "q", True, False, False, encode_table(ON), node.node, node.boot, 0
+                ),
+                5,
+            )
+            await channel.declare_queue("q", arguments=ON)
+            await send(channel, *"aa")
+            queues = [{"name": "new", "vhost": "/", "arguments": ON}]
+            answer = await here.api.call("POST", "/api/definitions", {"queues": queues})
+            assert "needs data format 13" in answer.json["reason"]
+            async with client.channel() as other:
+                with pytest.raises(ClientError, match="needs data format 13"):
+                    await other.declare_queue("new", arguments=ON)
+        await send(channel, *"bb")
+
+        assert await drain(channel) == "a a b"
+
+
+def test_a_resent_duplicate_counts_once_and_stays_dropped() -> None:
+    machine = ShardMachine()
+    command = commands.enqueue_unique(
+        1,
+        [b"first", b"second"],
+        commands.Checks([PublisherRange("publisher", 1, 3)]),
+        number=None,
+        keys=[MessageKey(b"a", None, is_repeat=False)] * 2,
+        keys_max=9,
+        released=((), ()),
+    )
+
+    assert machine.apply(1, 0, bytes(command), 0) == ("duplicates", (1,), "ok")
+    machine.apply(2, 0, commands.settle(1, [(1, 1)]), 0)
+    assert machine.queues[1].seen_keys is None
+    assert machine.apply(3, 0, bytes(command), 0) == "ok"
+    assert machine.queues[1].totals().to_balance().dropped == {"duplicate": 1}
+    assert machine.queues[1].live_count == 0
