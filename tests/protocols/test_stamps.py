@@ -83,6 +83,7 @@ async def test_each_setting_works_alone(setting: str, header: str) -> None:
     assert (setting == "timestamp") == (message.properties.timestamp is not None)
 
 
+@pytest.mark.slow
 async def test_a_delayed_dead_letter_keeps_the_time_and_the_node_of_its_publish() -> None:
     now_ms = WallClock()
     async with (

@@ -147,26 +147,29 @@ def sign_on(visitor: Visitor, choice: str = "Allow") -> None:
     visitor.click(choice)
 
 
-async def test_a_password_opens_a_session_that_only_https_carries(over_https) -> None:
+@pytest.mark.parametrize("prefix", ["", "/tools/mq"])
+async def test_a_password_opens_a_session_that_only_https_carries(over_https, prefix) -> None:
     def steps(visitor: Visitor) -> None:
         visitor.log_in("guest", "wrong")
         visitor.see("Login failed.")
         assert [] == visitor.driver.get_cookies()
         enter(visitor)
         cookie = session_cookie(visitor)
+        assert f"{prefix}/" == cookie["path"]
         visitor.go(ORDERS)
         publish(visitor, "hay")
         visitor.see("1 still here")  # from the event stream
         visitor.click("Log out")
         assert_logged_out(visitor, cookie)
 
-    async with over_https({}) as here:
+    async with over_https({"management.path_prefix": prefix}) as here:
         await here.does(steps)
         assert [b"hay"] == await take_orders(here)
 
 
+@pytest.mark.parametrize("prefix", ["", "/tools/mq"])
 async def test_a_token_gives_its_scopes_is_renewed_and_ends_at_the_logout(
-    over_https, provider, wall_clock
+    over_https, provider, wall_clock, prefix
 ) -> None:
     def steps(visitor: Visitor) -> None:
         visitor.driver.get(f"{visitor.url}#{ORDERS}")
@@ -174,6 +177,7 @@ async def test_a_token_gives_its_scopes_is_renewed_and_ends_at_the_logout(
         visitor.see("ada", "//header")
         visitor.see("orders", "//h1")
         first = session_cookie(visitor)
+        assert f"{prefix}/" == first["path"]
         assert_is_only_a_clerk(visitor)
         publish(visitor, "hay")
         wall_clock.shift_s += 2 * TOKEN_LIFETIME_S
@@ -184,7 +188,7 @@ async def test_a_token_gives_its_scopes_is_renewed_and_ends_at_the_logout(
         visitor.click("Return")
         assert_logged_out(visitor, renewed)
 
-    async with over_https(settings_for(provider)) as here:
+    async with over_https({**settings_for(provider), "management.path_prefix": prefix}) as here:
         await here.does(steps)
         assert [b"hay", b"oats"] == await take_orders(here)
 
