@@ -58,6 +58,7 @@ GROUPS = {
     "rate_limit": {"rate_limit": "1/s"},
     "reject_on_worker_lost": {
         "reject_on_worker_lost": True,
+        "retry_on_worker_lost": True,
         "acks_on_failure": False,
         "acks_on_timeout": False,
         "acks_on_failure_or_timeout": False,
