@@ -27,7 +27,10 @@ CHOICES = {
     "password": [PASSWORD],
     "old": [PASSWORD],
     "format": [NEWEST_FORMAT],
-    "command": [commands.encode(commands.AddVirtualHost("a"))],
+    "command": [
+        commands.encode(commands.AddVirtualHost("a")),
+        commands.encode(commands.DeclareQueue("/", "q", True, False, False, bytes(4), 1, 1, 0)),
+    ],
     "grantor": [b"{}"],
     "client": [("/", "a"), ("a", "a")],
     "connection": [ConnectionId(1, 1, 1), ConnectionId(2, 1, 1)],

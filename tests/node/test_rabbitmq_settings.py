@@ -41,6 +41,13 @@ def shown(config, name):
         (f"{INCOMING}timestamp.overwrite = false", "node.timestamp_header", "if_missing"),
         (f"{INCOMING}timestamp.overwrite = true", "node.routing_node_header", "off"),
         (f"{INCOMING}routing_node.overwrite = false", "node.routing_node_header", "if_missing"),
+        ("node_tags.az = b\nquorum_queue.member_placement_tag = az", "node.zone", "b"),
+        ("listeners.tcp.1 = unix:/a:0\nlisteners.tcp.2 = ::1:5673", "amqp.listen", "[::1]:5673"),
+        (
+            "management.tcp.ip = ::1\nmanagement.listeners.tcp.1 = 127.0.0.1:8080",
+            "management.listen",
+            "[::1]:15672, 127.0.0.1:8080",
+        ),
         ("channel_max = 0", "amqp.channel_max", "65535"),
         ("max_channels_per_connection = 128", "amqp.channel_max", "128"),
         ("max_connections = 5000", "limits.connections", "5000"),
@@ -362,6 +369,20 @@ def test_harmless_defaults_in_an_erlang_file_do_not_stop_the_node(container, tmp
     )
 
     assert "does NOT join a cluster" in str(container().notices)
+
+
+def test_the_harmless_settings_of_rabbitmq_4_4_are_only_named(container):
+    keys = (
+        *("listeners.startup_delay", "consumer_timeout_response", "channel_tx_message_max"),
+        *("policies.max_name_length", "management.polling_consumer.max_messages"),
+        *("sole_connection.tick_interval", "amqp10_client.ssl_options.verify", "node_tags.az"),
+        *("event_exchange.runtime_parameters.include_value", "mqtt.qos0_relay_pool_size"),
+        "quorum_queue.member_placement_tag",
+    )
+
+    said = str(container("\n".join(f"{key} = 5" for key in keys)).notices)
+
+    assert [] == [key for key in keys if key not in said]
 
 
 def test_the_conversion_fails_until_a_restriction_is_waived(tmp_path):

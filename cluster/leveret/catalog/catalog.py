@@ -9,9 +9,11 @@ from typing import Protocol, cast
 from leveret.actors import Latch
 from leveret.catalog.apply_tracker import ApplyProgress, ApplyTracker
 from leveret.catalog.commands import (
+    AsDeclarer,
     AsUser,
     Command,
     CommandResult,
+    DeclareQueue,
     Event,
     Refusal,
     Restored,
@@ -23,7 +25,7 @@ from leveret.catalog.model import Binding, CatalogModel, Entity
 from leveret.catalog.quorum_reads import QuorumReads
 from leveret.catalog.wills import StoredWill
 from leveret.consensus import UnknownReply
-from leveret.transport import Peers
+from leveret.transport import Format, Peers
 
 
 class CatalogGroup(ApplyProgress, Protocol):
@@ -120,16 +122,21 @@ class Catalog:
         command: Command[E],
         on_done: Callable[[CommandResult[E] | Refusal], None],
         user: str = "",
+        *,
+        stores_declarer: bool = True,
     ) -> None:
         """Submit `command`, and call `on_done` with the reply after notifying the listeners.
 
         This node's commands are applied in the order of their submission.
 
         user: who has asked for the change.
+        stores_declarer: whether a new queue keeps that name.
         """
         command = newest_variant(command)
         try:
-            if user and self.needs_users():
+            if user and stores_declarer and self._can_store_declarer(command):
+                command = cast("Command[E]", AsDeclarer(user, encode(command)))
+            elif user and self.needs_users():
                 command = cast("Command[E]", AsUser(user, encode(command)))
             encoded = encode(command)
         except UnicodeEncodeError:
@@ -141,6 +148,9 @@ class Catalog:
             partial(self._on_reply, command, on_done),
             required_format=command.required_format,
         )
+
+    def _can_store_declarer(self, command: object) -> bool:
+        return isinstance(command, DeclareQueue) and self.model.format >= Format.DECLARERS
 
     def _on_reply[E: Entity](
         self,

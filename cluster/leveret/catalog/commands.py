@@ -445,6 +445,10 @@ class AsUser(Command[Entity], frozen=True, gc=False, tag=35):
     command: bytes
 
 
+class AsDeclarer(AsUser, frozen=True, gc=False, tag=57):
+    """Like `AsUser`. If the command creates a queue, also store who has declared it."""
+
+
 class SetClusterId(Command[Cluster], frozen=True, gc=False, tag=40):
     """Give the cluster its random ID. Reply `exists` if it has one, unless `replaces` is set."""
 
@@ -528,6 +532,7 @@ _REQUIRED_FORMATS: Final[dict[type, int]] = {
     DeleteWill: Format.STORED_WILLS,
     IfAbsent: Format.IF_ABSENT,
     GrantPlace: Format.RUN_PLACES,
+    AsDeclarer: Format.DECLARERS,
 }
 
 Outcome = Literal["created", "exists", "changed", "deleted", "absent"]

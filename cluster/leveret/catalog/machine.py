@@ -7,6 +7,7 @@ the same order as the entity.
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -49,8 +50,10 @@ from leveret.catalog.wills import StoredWill
 from leveret.storage import NewerFormat
 from leveret.transport import Format
 
-SNAPSHOT_VERSION: Final = 8
+SNAPSHOT_VERSION: Final = 9
 """The version of the catalog's snapshot encoding. It rises with each new field."""
+SNAPSHOT_VERSION_WITHOUT_DECLARERS: Final = 8
+"""The previous release reads this one, and skips the empty field."""
 
 IndexBuilder = Callable[[CatalogModel], "Steps[Callable[[], None]]"]
 """Derives data from a snapshot's model, and returns the function that puts this data to use."""
@@ -110,6 +113,7 @@ class CatalogMachine:
             c.GrowShards: self._grow_shards,
             c.AppendAudit: self._append_audit,
             c.AsUser: self._apply_as_user,
+            c.AsDeclarer: self._apply_as_declarer,
             c.IfAbsent: self._apply_if_absent,
             c.PutWill: self._put_will,
             c.TriggerWill: self._trigger_will,
@@ -129,8 +133,11 @@ class CatalogMachine:
 
         Between the steps, the model looks as if the entities were deleted by separate commands.
         """
+        return self._apply_encoded(bytes(command))
+
+    def _apply_encoded(self, command: bytes) -> Steps[c.Reply]:
         yield
-        decoded = c.decode(bytes(command))
+        decoded = c.decode(command)
         if isinstance(decoded, c.Refusal):
             return decoded
         reply = self._handlers[type(decoded)](decoded)
@@ -145,7 +152,8 @@ class CatalogMachine:
         return events
 
     def snapshot(self) -> bytes:
-        return bytes((SNAPSHOT_VERSION,)) + msgspec.msgpack.encode(self.model.dump())
+        version = SNAPSHOT_VERSION if self.model.declarers else SNAPSHOT_VERSION_WITHOUT_DECLARERS
+        return bytes((version,)) + msgspec.msgpack.encode(self.model.dump())
 
     def restore(self, state: bytes) -> None:
         """Replace the model with the snapshot `state`."""
@@ -204,7 +212,7 @@ class CatalogMachine:
         return c.CommandResult("changed", self.model.cluster)
 
     def _apply_as_user(self, command: c.AsUser) -> Steps[c.Reply]:
-        steps = self.apply_in_steps(index=0, timestamp_ms=0, command=command.command, offset=0)
+        steps = self._apply_encoded(command.command)
         events = self._events
         while True:
             first = len(events)  # events may be taken between two steps
@@ -217,6 +225,13 @@ class CatalogMachine:
                     msgspec.structs.replace(one, user=command.user) for one in events[first:]
                 ]
             yield
+
+    def _apply_as_declarer(self, command: c.AsDeclarer) -> Steps[c.Reply]:
+        reply = yield from self._apply_as_user(command)
+        match reply:
+            case c.CommandResult(outcome="created", entity=Queue(uid=uid)):
+                self.model.declarers[uid] = sys.intern(command.user)
+        return reply
 
     def _apply_if_absent(self, command: c.IfAbsent) -> c.Reply | Steps[c.Reply]:
         model = self.model

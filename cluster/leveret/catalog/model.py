@@ -6,6 +6,7 @@ are dicts, never sets, so that all replicas iterate in the same order.
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from itertools import chain
@@ -304,6 +305,7 @@ class CatalogSnapshot(msgspec.Struct, frozen=True, array_like=True):
     last_will_numbers: tuple[tuple[int, int], ...] = ()
     v3_policies: tuple[int, ...] = ()
     """Those of `v2_policies` that are also a `PolicyV3`."""
+    declarers: tuple[tuple[int, str], ...] = ()
 
 
 def _owners(entity: Permission | TopicPermission | Parameter) -> list[tuple[type, str, str]]:
@@ -352,6 +354,8 @@ class CatalogModel:
         """The cluster's random ID, or 0 if it has none yet."""
         self.wills = WillTable(state.last_will_numbers)
         self.next_queue_uid = state.next_queue_uid
+        self.declarers = {uid: sys.intern(user) for uid, user in state.declarers}
+        """The user who has declared a queue, by its uid, if that is known."""
         self.next_node_id = state.next_node_id
         """The ID for the next new node. It is greater than every ID used so far."""
         self.removed_nodes = state.removed_nodes
@@ -446,6 +450,7 @@ class CatalogModel:
             wills=tuple(self.wills.by_client.values()),
             last_will_numbers=tuple(self.wills.last_numbers.items()),
             v3_policies=tuple(i for i, one in enumerate(policies) if isinstance(one, PolicyV3)),
+            declarers=tuple(self.declarers.items()),
         )
 
     # Reading.
@@ -702,6 +707,7 @@ class CatalogModel:
     def remove_queue(self, queue: Queue) -> None:
         del self._queues[queue.vhost][queue.name]
         del self._queues_by_uid[queue.uid]
+        self.declarers.pop(queue.uid, None)
         if queue.name.startswith(_BUILT_IN_PREFIXES):
             self._built_in_counts[queue.vhost] -= 1
         if queue.vhost in self._sorted_queues.lists:

@@ -76,7 +76,10 @@ class Format:
 
     CALL_STATES: Final = 13  # for which all nodes must search their queues and list their workers
     DEDUPLICATION_KEYS: Final = 13  # by which a queue drops messages that repeat a header
+    DECLARERS: Final = 13  # the users who have declared queues
     FAILURE_COUNTS: Final = 13  # which a quorum queue keeps apart from its counts of all requeues
+    INITIAL_OFFSETS: Final = 13  # which all nodes must add to the offsets of a stream
+    PBKDF2_HASHES: Final = 13  # which an older node can neither verify nor list
     QUORUM_PRIORITIES: Final = 13  # which all nodes must store, or equal ones would rank apart
     TRASH: Final = 13  # which keeps dropped messages until their calls have ended
 

@@ -12,7 +12,6 @@ from typing import Final
 from leveret.amqp import errors
 from leveret.amqp.fields import Long, TypedInt, Value, decode_table
 from leveret.catalog.delay_queues import DELAYED_MESSAGE
-from leveret.transport import Format
 
 from . import stream_arguments
 from .routing.exchange_types import (
@@ -26,8 +25,13 @@ from .routing.exchange_types import (
 from .settings.table import ARGUMENTS, DEDUPLICATION_ARGUMENTS, NEVER, QUEUE_TYPES
 from .wire_types import field_values_equal, wire_type
 
+NAME_PREFIX_ARGUMENT: Final = "x-name-prefix"
+NAME_PREFIX_BYTES_MAX: Final = 64
+DEFAULT_NAME_PREFIX: Final = "amq.gen"
+
 DEFAULT_ARGUMENTS: Final[Mapping[str, object]] = {
     "x-queue-type": "classic",
+    stream_arguments.INITIAL_OFFSET_ARGUMENT: 0,
     "x-message-deduplication": False,
 }
 """Default values of arguments. Omitting such an argument is equivalent to passing its default."""
@@ -110,14 +114,23 @@ def check_queue_arguments(
             raise errors.precondition_failed(f"invalid property 'exclusive-owner' {where}")
 
 
-def check_queue_format(arguments: Mapping[str, object], name: str, cluster_format: int) -> None:
-    """Refuse a new queue with 406 if some nodes might ignore one of its arguments."""
-    needed = Format.DEDUPLICATION_KEYS
-    if cluster_format < needed and arguments.get("x-message-deduplication") is True:
+def name_prefix(arguments: Mapping[str, object]) -> str:
+    """Return how the name of a server-named queue begins.
+
+    Raises:
+        AmqpError: 406 if the prefix is invalid.
+    """
+    prefix = arguments.get(NAME_PREFIX_ARGUMENT, "")
+    if not isinstance(prefix, str):
         raise errors.precondition_failed(
-            f"invalid arg 'x-message-deduplication' for queue '{name}': it needs data format "
-            f"{needed}. Upgrade all nodes, and don't hold the format"
+            f"invalid arg '{NAME_PREFIX_ARGUMENT}': {{unacceptable_type,{wire_type(prefix)}}}"
         )
+    if len(prefix.encode(errors="surrogateescape")) > NAME_PREFIX_BYTES_MAX:
+        raise errors.precondition_failed(
+            f"invalid arg '{NAME_PREFIX_ARGUMENT}': it exceeds the "
+            f"{NAME_PREFIX_BYTES_MAX}-byte limit"
+        )
+    return prefix or DEFAULT_NAME_PREFIX
 
 
 def parse_rate(text: str) -> Value:
@@ -239,6 +252,10 @@ def check_equivalent_arguments(
     """
     keys = keys or _REDECLARATION_KEYS.get(current.get("x-queue-type", "classic"), EQUIVALENCE_KEYS)
     given = {*requested, *(current.keys() - _OMISSIBLE_ARGUMENTS)}
+    if stream_arguments.OFFSET_MARK not in current and (
+        stream_arguments.INITIAL_OFFSET_ARGUMENT in current
+    ):
+        given.remove(stream_arguments.INITIAL_OFFSET_ARGUMENT)  # Its release didn't compare it.
     for key in keys:
         if key not in given or is_equivalent_argument(key, requested, current):
             continue
@@ -259,6 +276,8 @@ def is_equivalent_argument(
 ) -> bool:
     """Return whether two declarations agree on the argument `key`, allowing for defaults."""
     if key in one and key in other:
+        if key == "x-max-age" and (age_ms := stream_arguments.parse_duration_ms(str(one[key]))):
+            return age_ms == stream_arguments.parse_duration_ms(str(other[key]))
         return field_values_equal(one[key], other[key])
     if key not in one and key not in other:
         return True

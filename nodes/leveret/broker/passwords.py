@@ -32,11 +32,15 @@ _QUICK_COST: Final = 2**9
 _SLOW_COST: Final = 2**14
 """The scrypt cost of the slow digest: 16 MiB and about 50 ms."""
 _BLOCK_SIZE: Final = 8
+PBKDF2: Final = "pbkdf2-sha256"
+_PBKDF2_ROUNDS: Final = 600_000
+"""RabbitMQ's number, which its hashes don't record."""
 
 _ALGORITHMS: Final = {
     "rabbit_password_hashing_md5": ("md5", 4, 16),
     "rabbit_password_hashing_sha256": ("sha256", 4, 32),
     "rabbit_password_hashing_sha512": ("sha512", 4, 64),
+    "rabbit_password_hashing_pbkdf2_sha256": (PBKDF2, SALT_BYTES, 32),
     "leveret_password_hashing_scrypt": ("scrypt", SALT_BYTES, 64),
     "leveret_password_hashing_quick_scrypt": ("scrypt", SALT_BYTES + _QUICK_DIGEST_BYTES, 64),
 }
@@ -98,7 +102,7 @@ def hash_as_rabbitmq(password: bytes, salt: bytes) -> PasswordHash:
 
 
 def verify_password(password_hash: PasswordHash, password: bytes) -> bool:
-    """Return whether `password` matches a stored hash. Scrypt is slow, but releases the GIL."""
+    """Return whether `password` matches a stored hash. Slow hashes release the GIL."""
     match password_hash.algorithm:
         case "scrypt" if len(password_hash.salt) == SALT_BYTES + _QUICK_DIGEST_BYTES:
             salt = password_hash.salt[:SALT_BYTES]
@@ -110,6 +114,9 @@ def verify_password(password_hash: PasswordHash, password: bytes) -> bool:
         case "md5" | "sha256" | "sha512":
             expected = password_hash.hash
             digest = hashlib.new(password_hash.algorithm, password_hash.salt + password).digest()
+        case algorithm if algorithm == PBKDF2:
+            expected = password_hash.hash
+            digest = hashlib.pbkdf2_hmac("sha256", password, password_hash.salt, _PBKDF2_ROUNDS)
         case _:
             # A later release wrote this hash. The user can't log in here until this node is
             # upgraded.
@@ -118,8 +125,8 @@ def verify_password(password_hash: PasswordHash, password: bytes) -> bool:
 
 
 def is_slow_to_verify(password_hash: PasswordHash) -> bool:
-    """Return whether a stored scrypt hash is slow to verify because it has no quick digest."""
-    return password_hash.algorithm == "scrypt" and len(password_hash.salt) == SALT_BYTES
+    """Return whether a stored hash is slow to verify because it has no quick digest."""
+    return password_hash.algorithm in {"scrypt", PBKDF2} and len(password_hash.salt) == SALT_BYTES
 
 
 def is_known_hash(algorithm: str | None, encoded: str) -> bool:

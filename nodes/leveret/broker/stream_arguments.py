@@ -10,7 +10,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from leveret.amqp import errors
-from leveret.amqp.fields import Timestamp, decode_table
+from leveret.amqp.fields import Long, Timestamp, Value, decode_table
 
 from .wire_types import wire_type
 
@@ -27,6 +27,13 @@ OFFSET_ARGUMENT: Final = "x-stream-offset"
 A delivery header of the same name carries the message's offset."""
 STREAM_ID_ARGUMENT: Final = "x-leveret-stream-id"
 """The consumer argument that says to which stream the offset belongs."""
+
+INITIAL_OFFSET_ARGUMENT: Final = "x-stream-initial-offset"
+INITIAL_OFFSET_MAX: Final = 2**62 - 1
+OFFSET_MARK: Final = "x-leveret-initial-offset"
+"""The broker's copy of that argument, which alone has an effect.
+
+Up to 2.0.0 the argument was stored but ignored, and the offsets of such streams must not move."""
 
 FILTER_ARGUMENT: Final = "x-stream-filter"
 """The consumer argument that lists the filter values to receive."""
@@ -80,6 +87,22 @@ def is_stream(queue: Queue) -> bool:
     return decode_table(queue.arguments, 0)[0].get("x-queue-type") == STREAM
 
 
+def with_offset_mark(arguments: Mapping[str, Value]) -> Mapping[str, Value]:
+    """Return the arguments to store for a new queue, whose declared ones are valid."""
+    marked = {name: value for name, value in arguments.items() if name != OFFSET_MARK}
+    if isinstance(offset := arguments.get(INITIAL_OFFSET_ARGUMENT), int):
+        marked[OFFSET_MARK] = Long(offset)
+    return marked
+
+
+def initial_offset(encoded_arguments: bytes) -> int:
+    """Return the offset of a stream's first message, whose sequence number is always 1."""
+    if OFFSET_MARK.encode() not in encoded_arguments:
+        return 0
+    offset = decode_table(encoded_arguments, 0)[0].get(OFFSET_MARK)
+    return int(offset) if isinstance(offset, int) and 0 <= offset <= INITIAL_OFFSET_MAX else 0
+
+
 def check_stream_properties(
     arguments: Mapping[str, object],
     *,
@@ -96,6 +119,9 @@ def check_stream_properties(
     size = arguments.get("x-stream-max-segment-size-bytes", 0)
     if isinstance(size, int) and size > SEGMENT_BYTES_MAX:
         raise errors.precondition_failed("Exceeded max value for x-stream-max-segment-size-bytes")
+    offset = arguments.get(INITIAL_OFFSET_ARGUMENT, 0)
+    if isinstance(offset, int) and offset > INITIAL_OFFSET_MAX:
+        raise errors.precondition_failed(f"Exceeded max value for {INITIAL_OFFSET_ARGUMENT}")
     size = arguments.get("x-stream-filter-size-bytes", FILTER_SIZE_RANGE[0])
     if not isinstance(size, int) or size not in FILTER_SIZE_RANGE:
         raise errors.precondition_failed("Invalid value for  x-stream-filter-size-bytes")

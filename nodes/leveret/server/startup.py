@@ -44,6 +44,7 @@ from leveret.node.configuration.sections import (
 from leveret.node.definitions.files import read_definitions
 from leveret.node.definitions.merge import (
     already_exists,
+    split_importable,
     submit_all,
     without_replaced_policies,
 )
@@ -354,6 +355,8 @@ async def _import_definitions(catalog: Catalog, pending: deque[PendingDefinition
             for title, command in batch
             if not already_exists(catalog.model, command)
         ]
+        missing, problems = split_importable(catalog.model, missing)
+        refusals += [f"{title}: {problem}" for title, problem in problems]
         replies = await submit_all(
             catalog, [command for _, command in missing], WAIT_LOG_INTERVAL_S
         )

@@ -31,7 +31,8 @@ VALUES = {
 NOT_IN_RABBITMQ = (
     *("leveret-", "system-", "group-", "delayed-retry-", "durability", "trace"),
     *("stream-compact", "stream-delete-retention", "consumer-disconnected-timeout"),
-    "acquired-limit",
+    *("acquired-limit", "member-placement-tag", "name-prefix", "stream-initial-offset"),
+    "quorum-target-group-size",
 )
 
 
@@ -70,6 +71,7 @@ async def test_each_key_applies_to_the_same_types_as_in_rabbitmq(autojump_clock)
     expected = json.loads(RECORDING.read_text())
     # RabbitMQ 4.2 refuses these, but our manual allows them.
     expected["consumer-timeout"]["operator_policy"] = list(survey.QUEUE_TYPES)
+    expected["stream-max-segment-size-bytes"]["operator_policy"] = ["stream"]  # as in 4.4
     expected |= {key: {"policy": ["classic"]} for key in VALUES if key.startswith("ha-")}
 
     async with managed() as here:

@@ -74,6 +74,30 @@ async def test_both_protocols_see_one_stream_in_one_order(
     assert [b"2", b"3", b"10"] == [parts_of(bodies[place])[DATA] for place in (2, 3, 8)]
 
 
+async def test_both_protocols_count_from_the_initial_offset(
+    autojump_clock: MockClock, one: Cluster
+) -> None:
+    first = 2**62 - 1
+    client = await with_stream(one, stream_initial_offset=str(first))
+
+    async def resolved(*spec) -> int:
+        answer = await client.do(frames.ResolveOffsetSpec, "s", OffsetSpec(*spec), {})
+        return answer.number(2) and answer.number(8)
+
+    assert [first, first] == [await resolved(OffsetType.FIRST), await resolved(OffsetType.NEXT)]
+    await send(client, b"0", b"1")
+    await publish(one.url, b"2")
+
+    assert first + 3 == await resolved(OffsetType.NEXT)
+    assert first == await resolved(OffsetType.OFFSET, 1)
+    stats = await client.do(frames.StreamStats, "s")
+    assert {first, first + 2} == {stats.text() and stats.number(8) for _ in stats.items()}
+    await client.subscribe(0, "s", OffsetSpec(OffsetType.OFFSET, first + 2))
+    assert first + 2 == (await client.hear(Delivered)).offset
+    for start, expected in (0, [0, 1, 2]), (first + 1, [1, 2]):
+        assert expected == [message.offset - first for message in await consumed(one.url, start)]
+
+
 async def test_a_subscription_starts_among_single_messages(
     autojump_clock: MockClock, client: StreamClient, one: Cluster
 ):

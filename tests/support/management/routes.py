@@ -193,6 +193,7 @@ administrators  204 PUT    /api/vhost-limits/{vhost}/{limit}
 administrators  204 DELETE /api/vhost-limits/{vhost}/{limit}
 
 administrators  200 GET    /api/auth/hash_password/{password}
+administrators  200 POST   /api/auth/hash_password
 administrators  200 GET    /api/users
 administrators  200 GET    /api/users/without-permissions
 administrators  204 POST   /api/users/bulk-delete
@@ -201,6 +202,7 @@ administrators  204 PUT    /api/users/{user}
 administrators  204 DELETE /api/users/{user}
 administrators  200 GET    /api/users/{user}/access/{vhost}
 administrators  200 GET    /api/users/{user}/permissions
+administrators  200 GET    /api/users/{user}/queues
 administrators  200 GET    /api/users/{user}/topic-permissions
 tagged          200 GET    /api/user-limits
 tagged          200 GET    /api/user-limits/{user}
@@ -308,6 +310,7 @@ HASH = "AQIDBFNrNX4evS5CCaCLIiast7og/TJ3VvFFmR7pqwxAvGmT"
 TOPIC = {"exchange": "x", "write": "", "read": ""}
 DEFINITIONS = {"queues": [{"name": "x", "vhost": "shop", "durable": True}]}
 BODIES: dict[str, Any] = {
+    "POST /api/auth/hash_password": {"password": "x"},
     "PUT /api/queues/{vhost}/{queue}": {"durable": True},
     "PUT /api/exchanges/{vhost}/{exchange}": {"type": "direct"},
     "POST /api/exchanges/{vhost}/{exchange}/publish": {

@@ -415,9 +415,11 @@ class DeliveryHandler:
             send_to_queue(self._connection, message.uid, StreamCredit(consumer.number, settled))
         if entry.log_access is not None:
             message.records = list(map(entry.log_access.visible_part, message.records))
-        self._write_stream_deliveries(entry, message)
+        self._write_stream_deliveries(entry, message, position.initial_offset)
 
-    def _write_stream_deliveries(self, entry: ConsumerEntry, message: Deliver) -> None:
+    def _write_stream_deliveries(
+        self, entry: ConsumerEntry, message: Deliver, initial_offset: int
+    ) -> None:
         connection = self._connection
         out = connection.out
         frame_max = connection.frame_max
@@ -430,7 +432,7 @@ class DeliveryHandler:
             unacked.last_tag += 1
             record = Record(data)
             # An end marker carries the offset of the last message that was searched.
-            offset = sequence - 1 if sequence > 0 else -sequence - 2
+            offset = initial_offset + (sequence - 1 if sequence > 0 else -sequence - 2)
             header = content_header_with_int64(record, OFFSET_ARGUMENT, offset)
             if entry.position_header is not None:
                 header = entry.position_header.add_to(header, sequence, frame_max)

@@ -21,6 +21,7 @@ from leveret.broker.connection_counts import ConnectionCounts
 from leveret.broker.direct_reply_to import RETURN_QUEUE, ReplyRouter
 from leveret.broker.directory import ActorDirectory
 from leveret.broker.exchange import ExchangeActor, RoutingState
+from leveret.broker.foreign_arguments import ArgumentReviewer
 from leveret.broker.policies.system_queues import declared_kind
 from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.drops import RecentDrops
@@ -77,6 +78,7 @@ class BrokerServices:
         "_negates_delay",
         "accepts_confirmed_acks",
         "access",
+        "arguments",
         "audit",
         "boot",
         "catalog",
@@ -162,6 +164,7 @@ class BrokerServices:
         """
         self.directory = directory = ActorDirectory(self, supervisor)
         self.access = access
+        self.arguments = ArgumentReviewer()
         self.random_bytes = random_bytes
         self.consumer_timeout_ms = consumer_timeout_ms
         self.sync_barrier = SyncBarrier() if sync_barrier is None else sync_barrier

@@ -289,7 +289,7 @@ def resolve_features(
         delivery_limit=None if limit is None or limit < 0 else limit,
         acquired_limit=acquired_limit if is_quorum and (acquired_limit or 0) >= 0 else None,
         is_quorum=is_quorum,
-        delayed_retry=_delayed_retry(arguments, is_quorum=is_quorum),
+        delayed_retry=resolve_delayed_retry(arguments, is_quorum=is_quorum),
         durability=Durability.parse(text("x-durability") or durability),
         syncs_transient=(
             syncs_transient
@@ -357,7 +357,10 @@ def _subpriorities(arguments: Mapping[str, object], max_priority: int) -> int:
     return max(1, min(wanted, 256 // (max_priority + 1)))  # a message's level is stored in a byte
 
 
-def _delayed_retry(arguments: Mapping[str, object], *, is_quorum: bool) -> DelayedRetry | None:
+def resolve_delayed_retry(
+    arguments: Mapping[str, object], *, is_quorum: bool
+) -> DelayedRetry | None:
+    """Return how the arguments in force delay requeued messages, or None if they don't."""
     retry_type = read_string(arguments, "x-delayed-retry-type")
     min_ms = read_number(arguments, "x-delayed-retry-min")
     max_ms = read_number(arguments, "x-delayed-retry-max")

@@ -47,7 +47,15 @@ R = TypeVar("R")
 class StreamPosition:
     """A stream consumer's position, as tracked by its channel."""
 
-    __slots__ = ("filter", "has_end_marker", "initial_start", "is_watch", "key_query", "start")
+    __slots__ = (
+        "filter",
+        "has_end_marker",
+        "initial_offset",
+        "initial_start",
+        "is_watch",
+        "key_query",
+        "start",
+    )
 
     def __init__(
         self,
@@ -56,7 +64,10 @@ class StreamPosition:
         key_query: KeyQuery | None = None,
         *,
         is_watch: bool = False,
+        initial_offset: int = 0,
     ) -> None:
+        self.initial_offset = initial_offset
+        """The offset that the client sees for sequence number 1."""
         self.start = self.initial_start = start
         """The position at which the consumer should resume, and the one at which it first
         started."""

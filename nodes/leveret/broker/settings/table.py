@@ -2,7 +2,7 @@
 
 Validation, redeclaration, the choice of a policy, which value wins and the manual's tables follow
 from the rows. To add a setting, add its row, read it in `queues/features.py`, and run `make docs`.
-Unknown arguments are stored but ignored.
+For all other arguments, see `foreign_arguments.py`.
 """
 
 from __future__ import annotations
@@ -400,10 +400,17 @@ SETTINGS: Final = (
             checks.is_int_at_least(0, maximum=SEGMENT_BYTES_MAX),
             "is not a valid segment size",
             STREAM,
-            "ordinary",
+            "both",
             "harmless",
         ),
         Precedence("lower", "lower", policy_wins_for=STREAM),
+    ),
+    Setting(
+        "stream-initial-offset",
+        "number",
+        "The offset of a new stream's first message",
+        Argument(int, checks.non_negative, accepted_by=STREAM, compared_for=STREAM),
+        None,
     ),
     Setting(
         "stream-compact",
@@ -434,6 +441,34 @@ SETTINGS: Final = (
         "number",
         NO_EFFECT,
         Argument(int, checks.positive, accepted_by=QUEUES, compared_for=QUORUM),
+        None,
+    ),
+    Setting(
+        "quorum-target-group-size",
+        "number",
+        NO_EFFECT,
+        Argument(object, checks.anything, accepted_by=ALL, compared_for=NEVER),
+        None,
+    ),
+    Setting(
+        "member-placement-tag",
+        "text",
+        NO_EFFECT,
+        Argument(object, checks.anything, accepted_by=ALL, compared_for=NEVER),
+        PolicyKey(
+            checks.is_header_name,
+            "is not a valid member-placement-tag value",
+            ALL,
+            "both",
+            "harmless",
+        ),
+        ARGUMENT_WINS,
+    ),
+    Setting(  # It isn't stored, so `name_prefix` checks it.
+        "name-prefix",
+        "up to 64 bytes",
+        "Replaces `amq.gen` in the name that the broker gives to a queue without one.",
+        Argument(object, checks.anything, accepted_by=ALL, compared_for=NEVER),
         None,
     ),
     Setting(
@@ -627,10 +662,11 @@ SETTINGS: Final = (
         "consumer-disconnected-timeout",
         "ms",
         NO_EFFECT,
-        None,
+        Argument(object, checks.anything, accepted_by=ALL, compared_for=NEVER),
         PolicyKey(
             _IS_COUNT, "is not a valid consumer disconnected timeout", ALL, "ordinary", "harmless"
         ),
+        ARGUMENT_WINS,
     ),
     Setting(
         "ha-mode",

@@ -69,6 +69,13 @@ export function Queue({ user, names: [, vhost, name] }) {
         html`<p class="quiet">This is a system queue. ${details.system.warning}</p>`
       }
       ${
+        details.ignored_arguments &&
+        html`<p class="warning">
+          These arguments have no effect, because they are unknown or need another one:${" "}
+          ${details.ignored_arguments.join(", ")}
+        </p>`
+      }
+      ${
         details.exclusive
           ? html`<p class="quiet">
             Only the connection that declared this queue can read or change it.

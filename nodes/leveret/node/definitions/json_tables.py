@@ -15,6 +15,7 @@ from typing import Final, cast
 from leveret.amqp.json_tables import table_to_json
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.nesting import check_nesting
+from leveret.broker.stream_arguments import OFFSET_MARK
 
 BASE64_PREFIX: Final = "Not UTF-8, base64 is: "
 """RabbitMQ's prefix for base64-encoded text that isn't valid UTF-8."""
@@ -25,7 +26,8 @@ CACHE_SIZE: Final = 1024
 @lru_cache(CACHE_SIZE)
 def arguments_as_json(data: bytes) -> dict[str, object]:
     """Decode stored arguments to JSON values. The result is cached, so don't modify it."""
-    return table_to_json(decode_arguments(data))
+    declared = {key: value for key, value in decode_arguments(data).items() if key != OFFSET_MARK}
+    return table_to_json(declared)
 
 
 @lru_cache(CACHE_SIZE)

@@ -7,6 +7,10 @@ from typing import TYPE_CHECKING
 import trio
 from msgspec.structs import astuple
 
+from leveret.amqp.errors import AmqpError
+from leveret.broker.arguments import decode_arguments
+from leveret.broker.foreign_arguments import check_supported
+from leveret.broker.format_checks import format_problem
 from leveret.catalog import CatalogTimeout
 from leveret.catalog.commands import (
     AddVirtualHost,
@@ -72,6 +76,37 @@ def already_exists(model: CatalogModel, command: AnyCommand) -> bool:
             stored = model.policy(command.vhost, command.name, is_operator=command.is_operator)
             return stored is not None and astuple(stored) == astuple(command)
     return False
+
+
+def split_importable[T](
+    model: CatalogModel, missing: Iterable[tuple[T, AnyCommand]]
+) -> tuple[list[tuple[T, AnyCommand]], list[tuple[T, str]]]:
+    """Return the commands to submit, and why each of the others is refused.
+
+    missing: only what doesn't exist yet, so that a file which was imported once stays valid.
+    """
+    importable = []
+    refused = []
+    for label, command in missing:
+        if problem := format_problem(command, model.format) or _argument_problem(command):
+            refused.append((label, problem))
+        else:
+            importable.append((label, command))
+    return importable, refused
+
+
+def _argument_problem(command: AnyCommand) -> str | None:
+    try:
+        match command:
+            case DeclareExchange():
+                check_supported("exchange", command.name, decode_arguments(command.arguments), {})
+            case DeclareQueue():
+                check_supported("queue", command.name, decode_arguments(command.arguments), {})
+            case Bind():
+                check_supported("binding", command.source, decode_arguments(command.arguments), {})
+    except AmqpError as error:
+        return error.reply_text.partition(" - ")[2]
+    return None
 
 
 def without_replaced_policies[T](

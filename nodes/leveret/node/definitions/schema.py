@@ -36,6 +36,7 @@ from leveret.amqp.fields import Value, encode_table
 from leveret.broker.access import validate_permission_pattern
 from leveret.broker.announcements.event_exchange import EVENT_EXCHANGES, EVENT_VHOST
 from leveret.broker.arguments import check_exchange_declaration, check_queue_arguments
+from leveret.broker.foreign_arguments import Kind, ignored_names
 from leveret.broker.global_parameters import CLUSTER_SPECIFIC_NAMES, encode_parameter_value
 from leveret.broker.global_parameters import COMPONENT as GLOBAL
 from leveret.broker.passwords import hash_password, hasher_for, import_password_hash, is_known_hash
@@ -48,6 +49,7 @@ from leveret.broker.queue_traits import is_reserved_name
 from leveret.broker.routing.exchange_types import EXCHANGE_TYPES
 from leveret.broker.routing.headers import check_arguments as check_header_arguments
 from leveret.broker.settings.table import QUEUE_TYPES
+from leveret.broker.stream_arguments import with_offset_mark
 from leveret.catalog.commands import (
     AddVirtualHost,
     AnyCommand,
@@ -348,7 +350,7 @@ class QueueDefinition(msgspec.Struct):
             durable=self.durable,
             exclusive=False,
             auto_delete=self.auto_delete,
-            arguments=_encode_arguments(self.arguments),
+            arguments=_encode_arguments(with_offset_mark(self.arguments)),
             node=context.node,
             boot=context.boot,
             owner=0,
@@ -379,6 +381,9 @@ class BindingDefinition(msgspec.Struct):
             self.routing_key,
             _encode_arguments(dict(sorted(self.arguments.items()))),
         )
+
+
+type _HasArguments = ExchangeDefinition | QueueDefinition | BindingDefinition
 
 
 class GlobalParameterDefinition(msgspec.Struct):
@@ -519,6 +524,17 @@ class Definitions(msgspec.Struct, omit_defaults=True):
             f"effect of {', '.join(one.ignored_settings)} in {one.title}"
             for one in chain[PolicyDefinition | ParameterDefinition](self.policies, parameters)
             if one.ignored_settings
+        ]
+        with_arguments: dict[Kind, Sequence[_HasArguments]] = {
+            "exchange": exchanges,
+            "queue": queues,
+            "binding": bindings,
+        }
+        skipped += [
+            f"effect of {', '.join(names)} in {one.title}"
+            for kind, definitions in with_arguments.items()
+            for one in definitions
+            if (names := ignored_names(kind, one.arguments))
         ]
         supported = msgspec.structs.replace(
             self,

@@ -59,7 +59,7 @@ def is_property_true(properties: Mapping[str, str], name: str) -> bool:
     return properties.get(name, "").strip().lower() == "true"
 
 
-def resolve_offset(log: Shard, uid: int, spec: OffsetSpec) -> int:
+def resolve_offset(log: Shard, uid: int, spec: OffsetSpec, initial_offset: int) -> int:
     """Return the sequence number at which a subscription starts."""
     if (state := log.queue_state(uid)) is None:
         return 1
@@ -69,7 +69,8 @@ def resolve_offset(log: Shard, uid: int, spec: OffsetSpec) -> int:
         case OffsetType.LAST:
             return state.first_of_last_entry()
         case OffsetType.OFFSET:
-            return max(min(spec.value + 1, state.next_sequence), state.first_sequence)
+            sequence = spec.value - initial_offset + 1
+            return max(min(sequence, state.next_sequence), state.first_sequence)
         case OffsetType.TIMESTAMP:
             return _first_sequence_since(state, log.dates.timestamp_at(max(spec.value, 0)))
     return state.next_sequence

@@ -14,6 +14,7 @@ from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.broker.announcements.audit import Origin
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.stream_commands import QueryResult
+from leveret.broker.stream_arguments import initial_offset
 from leveret.consensus import UnknownReply
 
 from . import codec, frames
@@ -138,14 +139,17 @@ class StreamRequestHandler:
             case frames.StreamStats():
                 queue = await self.find_stream(request.stream, "read")
                 result = await self._query_offsets_and_sequence(queue, reference="")
+                # An empty stream reports -1.
+                shift = 0 if result.first_offset < 0 else initial_offset(queue.arguments)
                 last = dict.fromkeys(
-                    ("last_chunk_id", "committed_chunk_id"), result.last_chunk_offset
+                    ("last_chunk_id", "committed_chunk_id"), result.last_chunk_offset + shift
                 )
-                return encode_map({"first_chunk_id": result.first_offset, **last}, i64)
+                return encode_map({"first_chunk_id": result.first_offset + shift, **last}, i64)
             case frames.ResolveOffsetSpec():
                 queue = await self.find_replica(request.stream)
-                sequence = resolve_offset(self._hub.shard_of(queue), queue.uid, request.spec)
-                return u16(frames.OffsetType.OFFSET) + u64(sequence - 1)
+                first = initial_offset(queue.arguments)
+                sequence = resolve_offset(self._hub.shard_of(queue), queue.uid, request.spec, first)
+                return u16(frames.OffsetType.OFFSET) + u64(first + sequence - 1)
             case frames.Route():
                 await self.check_permission(request.super_stream, "write", kind="exchange")
                 streams = await topology.route(request.super_stream, request.routing_key)

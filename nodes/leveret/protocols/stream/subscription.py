@@ -8,6 +8,7 @@ from leveret.actors import is_time_slice_used_up
 from leveret.broker.log_access import without_lines
 from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.replicated import commands
+from leveret.broker.stream_arguments import initial_offset
 from leveret.storage import DamagedEntry
 
 from . import codec, frames
@@ -47,6 +48,7 @@ class StreamSubscription:
         self._host = host
         self.subscription_id = request.subscription
         self.queue = queue
+        self._initial_offset = initial_offset(queue.arguments)
         self.shard = shard
         self.consumer = consumer
         self._properties = request.properties
@@ -79,7 +81,7 @@ class StreamSubscription:
             subscription_id=self.subscription_id,
             credits=self.credit,
             consumed=self._consumed,
-            offset=0 if position is None else position - 1,
+            offset=0 if position is None else self.offset_of(position),
             offset_lag=lag,
             active=position is not None,
             activity_status=status,
@@ -88,7 +90,11 @@ class StreamSubscription:
 
     def start(self, spec: OffsetSpec) -> None:
         """Start reading at the position that `spec` describes."""
-        self.position = resolve_offset(self.shard, self.queue.uid, spec)
+        self.position = resolve_offset(self.shard, self.queue.uid, spec, self._initial_offset)
+
+    def offset_of(self, sequence: int) -> int:
+        """Return the offset by which the client knows a message."""
+        return self._initial_offset + sequence - 1
 
     def deliver(self, budget_bytes: int, *, version: int) -> int:
         """Send chunks while there is credit and budget; return the remaining budget."""
@@ -107,7 +113,7 @@ class StreamSubscription:
             if state.keys is None:  # Compaction removes only what nobody needs.
                 self._host.count_unread(self.queue, state.first_sequence - position)
             position = state.first_sequence
-        committed = state.first_of_last_entry() - 1 if version == 2 else None
+        committed = self.offset_of(state.first_of_last_entry()) if version == 2 else None
         messages = 0
         while self.credit > 0 and budget_bytes > 0 and position < state.next_sequence:
             try:
@@ -126,7 +132,7 @@ class StreamSubscription:
             if entries is not None:
                 head = codec.encode_deliver_header(
                     self.subscription_id,
-                    offset=chunk.first_sequence - 1,
+                    offset=self.offset_of(chunk.first_sequence),
                     messages=chunk.message_count,
                     entries=chunk.entry_count,
                     size=chunk.size,
@@ -196,7 +202,7 @@ class GroupMembership:
             if should_be_active != self._is_active:
                 self._is_active = should_be_active
                 subscription.position = None
-                self._next_offset = state.next_sequence - 1
+                self._next_offset = subscription.offset_of(state.next_sequence)
                 self.pending_update_id = self._host.send_consumer_update(
                     subscription.subscription_id, is_active=should_be_active
                 )

@@ -15,7 +15,8 @@ from leveret.broker import arguments
 from leveret.broker.announcements.audit import Origin, section_for
 from leveret.broker.channels.operations.names import RESERVED_PREFIX
 from leveret.broker.channels.operations.requests import refusal_to_amqp_error
-from leveret.broker.stream_arguments import STREAM, is_stream
+from leveret.broker.format_checks import format_problem
+from leveret.broker.stream_arguments import STREAM, is_stream, with_offset_mark
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import (
     Bind,
@@ -187,7 +188,12 @@ class StreamTopology:
                 table[f"x-{key}"] = _BOOLEANS.get(text.strip().lower(), text)
             elif kind is not None and key != "queue-type":
                 table[f"x-{key}"] = text.strip()
+        # As in RabbitMQ, the stream doesn't store the others.
+        unknown = {
+            f"x-{key}": text for key, text in requested_arguments.items() if f"x-{key}" not in table
+        }
         try:
+            self._services.arguments.review("queue", self._vhost, name, unknown, {})
             arguments.check_queue_arguments(
                 table, name=name, vhost=self._vhost, durable=True, exclusive=False
             )
@@ -202,11 +208,13 @@ class StreamTopology:
             durable=True,
             exclusive=False,
             auto_delete=False,
-            arguments=encode_table(table),
+            arguments=encode_table(with_offset_mark(table)),
             node=self._services.node,
             boot=self._services.boot,
             owner=0,
         )
+        if problem := format_problem(command, self._catalog.model.format):
+            raise RequestRefused(ResponseCode.PRECONDITION_FAILED, problem)
         result = await self._change_catalog(command)
         queue = cast("Queue", result.entity)
         if result.outcome == "created":

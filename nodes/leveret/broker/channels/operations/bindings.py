@@ -149,6 +149,8 @@ async def _change_binding(
             exchange = msgspec.structs.replace(exchange, name=EVENT_EXCHANGE)
         await permissions.settle(partial(permissions.check_topic, exchange, routing_key, "read"))
     if is_bind and exchange is not None:
+        stored = table if model.has_binding(binding) else NO_ARGUMENTS
+        channel.services.arguments.review("binding", vhost, source, table, stored)
         queue = model.queue(vhost, destination) if kind == "queue" else None
         declared = {} if queue is None else decode_arguments(queue.arguments)
         check_binding(

@@ -30,8 +30,10 @@ from leveret.broker.queues.messages import (
     StreamPosition,
 )
 from leveret.broker.stream_arguments import (
+    FILTER_ARGUMENT,
     OFFSET_ARGUMENT,
     STREAM_ID_ARGUMENT,
+    initial_offset,
     invalid_argument_error,
     is_stream,
     not_supported_error,
@@ -113,6 +115,7 @@ async def consume(
     if not tag:
         tag = make_consumer_tag(channel)
     where = f"for queue '{name}' in vhost '{channel.vhost}'"
+    channel.services.arguments.review("consumer", channel.vhost, name, arguments, NO_ARGUMENTS)
     priority = arguments.get("x-priority", 0)
     if isinstance(priority, bool) or not isinstance(priority, int):
         raise errors.precondition_failed(
@@ -122,7 +125,7 @@ async def consume(
     if is_stream(queue):
         stream = _stream_position(channel, queue, arguments, no_ack=no_ack, where=where)
     else:
-        for argument in (OFFSET_ARGUMENT, WATCH_ARGUMENT, *KEY_ARGUMENTS):
+        for argument in (OFFSET_ARGUMENT, FILTER_ARGUMENT, WATCH_ARGUMENT, *KEY_ARGUMENTS):
             if argument in arguments:
                 raise invalid_argument_error(argument, queue, where=where)
     position_header = None
@@ -295,7 +298,13 @@ def _stream_position(
     )
     if arguments.get(STREAM_ID_ARGUMENT, queue.uid) != queue.uid:
         start = ("first", 0)  # the offset belongs to a deleted stream of the same name
-    return StreamPosition(start, parse_filter(arguments, where=where), query, is_watch=is_watch)
+    first_offset = initial_offset(queue.arguments)
+    if start[0] == "offset":
+        start = ("offset", max(start[1] - first_offset, 0))  # The leader counts from 0.
+    stream_filter = parse_filter(arguments, where=where)
+    return StreamPosition(
+        start, stream_filter, query, is_watch=is_watch, initial_offset=first_offset
+    )
 
 
 async def stop_deliveries(channel: ChannelState, tag: str) -> None:

@@ -98,6 +98,8 @@ async def declare_exchange(
         except errors.AmqpError:
             break  # The queue's node doesn't count as lost, so the exchange won't be deleted.
         current = lookup_exchange(channel, name)
+    stored = NO_ARGUMENTS if current is None else decode_arguments(current.arguments)
+    channel.services.arguments.review("exchange", vhost, name, arguments, stored)
     if current is None:
         if name.startswith(RESERVED_PREFIX):
             raise errors.access_refused(f"exchange name '{name}' contains reserved prefix 'amq.*'")

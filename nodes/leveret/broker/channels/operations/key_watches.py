@@ -34,6 +34,10 @@ async def handle_request(channel: ChannelState, request: Watch) -> type[Watching
     # A watch may stay for days, and each new key is a new read.
     if request.add and (stream := channel.services.catalog.model.queue_by_uid(entry.uid)):
         await check_permission(channel, "queue", stream.name, "read")
-    change = ChangeWatch(entry.consumer.number, request.number, request.add, request.remove)
+    added = request.add
+    if first := entry.consumer.stream.initial_offset:
+        # The leader counts from 0. A negative offset asks for a key's last messages.
+        added = [(key, offset if offset < 0 else max(offset - first, 0)) for key, offset in added]
+    change = ChangeWatch(entry.consumer.number, request.number, added, request.remove)
     send_to_queue(channel.connection, entry.uid, change)
     return Watching

@@ -12,14 +12,17 @@ from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
 from leveret.broker import stream_arguments
 from leveret.broker.arguments import (
+    DEFAULT_NAME_PREFIX,
     EQUIVALENCE_KEYS,
+    NAME_PREFIX_ARGUMENT,
     check_equivalent_arguments,
     check_equivalent_properties,
     check_queue_arguments,
-    check_queue_format,
     decode_arguments,
+    name_prefix,
     with_default_queue_type,
 )
+from leveret.broker.format_checks import format_problem
 from leveret.broker.policies.system_queues import KINDS_WITH_STATE
 from leveret.broker.queues.messages import GetCounts, Purge, QueueFailed, QueueGone
 from leveret.catalog.catalog import ChangeRefused
@@ -117,13 +120,14 @@ async def declare_queue(
         await delete_queue(channel, current)
         current = None
     known = channel.services.catalog.model.vhost(vhost)
+    stored = None if current is None else decode_arguments(current.arguments)
     table = with_default_queue_type(
-        arguments,
+        {key: value for key, value in arguments.items() if key != NAME_PREFIX_ARGUMENT},
         "" if known is None else known.default_queue_type,
         durable=durable,
         exclusive=exclusive,
         auto_delete=auto_delete,
-        current=None if current is None else decode_arguments(current.arguments),
+        current=stored,
     )
     if current is None:
         check_queue_arguments(
@@ -134,10 +138,10 @@ async def declare_queue(
             exclusive=exclusive,
             auto_delete=auto_delete,
         )
-        check_queue_format(table, name, channel.services.catalog.model.format)
         if not name:
-            name = f"amq.gen-{encode_name_suffix(channel.services.random_bytes(16))}"
+            name = _generate_name(channel, arguments)
         await check_permission(channel, "queue", name, "configure")
+        channel.services.arguments.review("queue", vhost, name, table, NO_ARGUMENTS)
         dead_letters = table.get("x-dead-letter-exchange")
         if isinstance(dead_letters, str):
             await check_permission(channel, "queue", name, "read")
@@ -148,11 +152,13 @@ async def declare_queue(
             durable,
             exclusive,
             auto_delete,
-            encode_table(table),
+            encode_table(stream_arguments.with_offset_mark(table)),
             channel.services.node,
             channel.services.boot,
             channel.connection.session.queue_owner if exclusive else 0,
         )
+        if problem := format_problem(command, channel.services.catalog.model.format):
+            raise errors.precondition_failed(problem)
         result = await submit_queue_declaration(channel, _prefer_local_shard(channel, command))
         current = cast("Queue", result.entity)
         if result.outcome == "created":
@@ -160,6 +166,7 @@ async def declare_queue(
             return current, True
     else:
         await check_permission(channel, "queue", name, "configure")
+        channel.services.arguments.review("queue", vhost, name, table, stored or NO_ARGUMENTS)
     check_queue_owner(channel, current, exclusive=exclusive)
     if exclusive:  # It ends with its connection, so its durability makes no difference.
         durable = current.durable
@@ -173,6 +180,16 @@ async def declare_queue(
     _check_same_arguments(current, table)
     _note_declared(channel, current)
     return current, False
+
+
+def _generate_name(channel: ChannelState, arguments: Mapping[str, Value]) -> str:
+    prefix = strip_newlines(name_prefix(arguments))
+    # Other names with the reserved prefix belong to the broker's own queues.
+    if prefix.startswith(RESERVED_PREFIX) and not prefix.startswith(DEFAULT_NAME_PREFIX):
+        raise errors.access_refused(
+            f"{NAME_PREFIX_ARGUMENT} '{prefix}' contains reserved prefix 'amq.*'"
+        )
+    return f"{prefix}-{encode_name_suffix(channel.services.random_bytes(16))}"
 
 
 async def _is_left_behind(

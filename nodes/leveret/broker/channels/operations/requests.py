@@ -16,11 +16,13 @@ import trio
 from leveret.actors import ActorStopped, Latch, current_turn
 from leveret.actors.eager import require_task
 from leveret.amqp import errors
+from leveret.amqp.system_queues import SYSTEM_ARGUMENT
 from leveret.broker.announcements.event_exchange import (
     EVENT_EXCHANGES,
     EVENT_VHOST,
     declare_event_exchange,
 )
+from leveret.broker.arguments import decode_arguments
 from leveret.broker.queues.messages import (
     GetCounts,
     PublishesPending,
@@ -205,9 +207,12 @@ async def submit_queue_declaration(
         answered.open()
 
     catalog = channel.services.catalog
+    # Each workflow run has such a queue, so it stores no more than it needs.
+    is_system = SYSTEM_ARGUMENT in decode_arguments(command.arguments)
     with current_turn().join():  # A single-node cluster replies within this event loop iteration.
         share_sync_if_history(channel, command.name)
-        catalog.submit(command, on_result, channel.connection.session.user)
+        user = channel.connection.session.user
+        catalog.submit(command, on_result, user, stores_declarer=not is_system)
     if not answers:
         await answered.wait(REQUEST_TIMEOUT_S)
     if not answers:

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from leveret.broker.access import AccessError, LoginRefused, validate_permission_pattern
+from leveret.broker.format_checks import format_problem
 from leveret.catalog.commands import ClearPermission, DeleteUser, PutUser, SetPermission
 from leveret.catalog.model import PasswordHash, Permission, User
 from leveret.management.operations.access_rules import ADMINISTRATOR, Tag
@@ -142,11 +143,19 @@ async def put_user(
     if tags is None:
         raise OperationError("refused", "tags_not_present")
     given = UserDefinition(user, password, password_hash, hashing_algorithm, tags)
+    if not given.has_known_hash:
+        raise OperationError(
+            "refused",
+            f"{given.title}: the password hash has an unknown algorithm",
+            remedy="give the password itself",
+        )
     start = ImportContext(
         context.identity.node, context.identity.boot, context.access.hash_password
     )
     try:
         command = await context.in_thread(partial(given.command, start))
+        if problem := format_problem(command, context.catalog.model.format):
+            raise ValueError(problem)  # noqa: TRY301 - like the other problems of a user
         # Unlike an import of definitions, this operation keeps the user's limits.
         command = msgspec.structs.replace(command, connections_max=None, channels_max=None)
         done = await change_catalog(context, command)
@@ -157,12 +166,18 @@ async def put_user(
     return ChangeOutcome(outcome="created" if done.outcome == "created" else "changed")
 
 
-@operation(access=ADMINISTRATOR, http="GET /api/auth/hash_password/{password}")
+@operation(access=ADMINISTRATOR, http="POST /api/auth/hash_password")
 async def hash_password(context: NodeContext, password: str) -> dict[str, str]:
     """Hash a password, for the field `password_hash` of a user."""
     salt = context.random_bytes(4)
     digest = hashlib.sha256(salt + password.encode()).digest()
     return {"ok": base64.b64encode(salt + digest).decode()}
+
+
+@hash_password.route("GET /api/auth/hash_password/{password}")
+async def hash_password_in_path(_call: ApiCall, reply: dict[str, str]) -> dict[str, str]:
+    """Hash a password, as RabbitMQ did up to 4.3. Prefer `POST`, because proxies log paths."""
+    return reply
 
 
 @operation(

@@ -11,10 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from leveret.amqp.errors import AmqpError
-from leveret.broker.arguments import check_queue_format, decode_arguments
 from leveret.broker.global_parameters import storage_vhost
-from leveret.catalog.commands import DeclareQueue
 from leveret.management.operations.access_rules import ADMINISTRATOR
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import (
@@ -28,7 +25,11 @@ from leveret.management.operations.operation import operation
 from leveret.management.operations.rows import JsonObject
 from leveret.node.definitions.export import export_catalog, export_vhost
 from leveret.node.definitions.files import decode_definitions, split_into_batches
-from leveret.node.definitions.merge import already_exists, without_replaced_policies
+from leveret.node.definitions.merge import (
+    already_exists,
+    split_importable,
+    without_replaced_policies,
+)
 from leveret.node.definitions.schema import (
     Definitions,
     DefinitionsError,
@@ -129,19 +130,16 @@ async def import_definitions(context: NodeContext, definitions: Definitions) -> 
         )
         if not already_exists(model, command)
     ]
-    for _, command in pairs:
-        if isinstance(command, DeclareQueue):
-            try:
-                check_queue_format(decode_arguments(command.arguments), command.name, model.format)
-            except AmqpError as error:
-                raise OperationError("refused", error.reply_text) from None
+    existing_count = len(commands) - len(pairs)
+    pairs, problems = split_importable(model, pairs)
     replies = await change_catalog_batch(context, [command for _, command in pairs])
     outcomes = [reply.outcome for reply in replies if not isinstance(reply, OperationError)]
     return ImportResult(
         created=outcomes.count("created"),
         changed=outcomes.count("changed"),
-        exists=outcomes.count("exists") + len(commands) - len(pairs),
-        refused=[
+        exists=outcomes.count("exists") + existing_count,
+        refused=[f"{definition.title}: {problem}" for definition, problem in problems]
+        + [
             f"{definition.title}: {reply}"
             for (definition, _), reply in zip(pairs, replies, strict=True)
             if isinstance(reply, OperationError)

@@ -16,12 +16,14 @@ import msgspec
 
 from leveret.actors import paced
 from leveret.amqp.system_queues import SystemKind
+from leveret.broker.foreign_arguments import ignored_by_queue
 from leveret.broker.policies.merge import apply_policies
 from leveret.broker.policies.system_queues import KINDS_WITH_STATE, LOSS_BY_KIND
 from leveret.broker.private_arguments import private_names, public_arguments, source_queue
-from leveret.broker.queues.features import resolve_delivery_limit
+from leveret.broker.queues.features import resolve_delayed_retry, resolve_delivery_limit
 from leveret.broker.queues.messages import GetCounts, Purge
 from leveret.broker.queues.replicated.balance import Balance
+from leveret.broker.stream_arguments import initial_offset
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Exchange, Policy, Queue
 from leveret.jobs.calls.removal import refuse_until_upgraded
@@ -177,6 +179,8 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Since when the oldest ready message has waited, in milliseconds since 1970."""
     effective_arguments: dict[str, object] | None = None
     """The arguments combined with the policies: what the queue obeys."""
+    ignored_arguments: list[str] = []
+    """The names of those that have no effect, because they are unknown or lack another one."""
 
 
 class QueueKey(NamedTuple):
@@ -223,7 +227,7 @@ async def list_queues(
     state leader members online group durable auto_delete exclusive arguments policy
     operator_policy effective_policy_definition vhost arrived arriving leaving system
     duplicates_dropped balance head_message_timestamp delivery_limit ready_since_ms
-    effective_arguments
+    effective_arguments ignored_arguments
 
     The state is running, paused, crashed or down. Counts are empty while the queue has no leader.
     The members are the nodes with a replica of the queue. The column arrived counts the messages
@@ -415,6 +419,7 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
     default = context.services.default_delivery_limit
     obeyed = apply_policies(arguments, definition, context.services.policies.outdated_keys(queue))
     limit = resolve_delivery_limit(obeyed, system, default)
+    has_offset = initial_offset(queue.arguments) > 0
     return QueueInfo(
         name=queue.name,
         type=str(arguments.get("x-queue-type", "classic")),
@@ -435,6 +440,7 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
         operator_policy=policy_name(in_force.operator_policy),
         effective_policy_definition=dict(definition),
         effective_arguments=obeyed,
+        ignored_arguments=[] if system else ignored_by_queue(obeyed, has_initial_offset=has_offset),
         vhost=queue.vhost,
         system=system,
         delivery_limit="unlimited" if limit is not None and limit < 0 else limit,
@@ -654,6 +660,21 @@ async def show_queues(call: ApiCall, vhost: str | None = None) -> object:
     return Rows(rows, await _queue_renderer(call) if has_counts else partial(_queue_json, None))
 
 
+@list_queues.route("administrator GET /api/users/{user}/queues")
+async def show_queues_of_user(call: ApiCall, user: str) -> object:
+    """List the queues that a user has declared since the cluster has used data format 13."""
+    model = await read_catalog_requiring(call.context)
+    keys = [
+        QueueKey(queue.vhost, queue.name)
+        async for uid, declarer in paced(list(model.declarers.items()))
+        if declarer == user and (queue := model.queue_by_uid(uid))
+    ]
+    queues = await call.invoke(list_queues, names=sorted({key.name for key in keys}))
+    wanted = set(keys)
+    rows = [row for row in queues.rows if (row.vhost, row.name) in wanted]
+    return Rows(rows, await _queue_renderer(call))
+
+
 @list_queues.route("GET /api/queues/{vhost}/{queue}")
 async def show_queue(call: ApiCall, vhost: str, queue: str) -> JsonObject:
     """Show a queue with its consumers."""
@@ -742,6 +763,13 @@ def _queue_json(traffic: QueueTraffic | None, queue: QueueInfo) -> JsonObject:
         result |= _counts_json(queue, traffic)
     if queue.delivery_limit is not None:
         result["delivery_limit"] = queue.delivery_limit
+    if queue.type == "quorum":
+        retry = resolve_delayed_retry(queue.effective_arguments or {}, is_quorum=not queue.system)
+        result["delayed_retry"] = (
+            f"{retry.type} (min: {retry.min_ms}ms, max: {retry.max_ms}ms)" if retry else "disabled"
+        )
+    if queue.ignored_arguments:
+        result["ignored_arguments"] = queue.ignored_arguments
     if queue.system is not None:
         result["system"] = {"kind": queue.system, "warning": LOSS_BY_KIND[queue.system]}
     if queue.leader is not None:
@@ -781,6 +809,7 @@ def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
         "consumer_utilisation": capacity,
         "messages": queue.messages,
         "messages_details": {"rate": growing},
+        "messages_delayed": (queue.balance or Balance()).present_by_state.get("delayed", 0),
         "messages_ready": ready,
         "messages_ready_details": {"rate": growing - rates.unacknowledged},
         "messages_unacknowledged": unacknowledged,

@@ -43,6 +43,7 @@ def convert_settings(
     source = Translation(entries, plugins)
     converter = _Converter(source, wildcards)
     converter.convert_plain_values()
+    converter.convert_zone()
     converter.convert_client_ports()
     converter.convert_http_ports()
     converter.convert_websocket_ports()
@@ -84,6 +85,16 @@ class _Converter:
             self._source.set("logging.format", "json", "log.console.formatter")
         self._source.take("log.console")  # Leveret always logs there.
 
+    def convert_zone(self) -> None:
+        source = self._source
+        if not (tag := source.take(keys.ZONE_TAG_KEY)):
+            return
+        key = f"node_tags.{tag}"
+        if zone := source.take(key):
+            source.set("node.zone", zone, key)
+        else:
+            source.notify(keys.ZONE_TAG_KEY, f"has no effect without {key}; set node.zone")
+
     def _convert_limit(self, key: str, name: str, units: float) -> None:
         setting = SETTINGS[name]
         text = self._source.take(key).lower()
@@ -111,6 +122,19 @@ class _Converter:
         hosts = [host.strip("[]")] if host else self._wildcards
         return [str(Address(one, int(port))) if port.isdecimal() else text for one in hosts]
 
+    def _take_listeners(self, prefix: str) -> list[str]:
+        """Return the listeners below `prefix`, without those on Unix sockets."""
+        listeners = []
+        for key, text in self._source.take_all(prefix).items():
+            if text.startswith("unix:"):
+                self._source.notify(key, "is a Unix socket, which Leveret does NOT open; use TCP")
+            else:
+                listeners.append(text)
+        return listeners
+
+    def _take_further_addresses(self, prefix: str) -> list[str]:
+        return [one for text in self._take_listeners(prefix) for one in self._addresses(text)]
+
     def convert_client_ports(self) -> None:
         proxied = []
         for section, port, is_enabled in (
@@ -122,10 +146,9 @@ class _Converter:
             prefix = "" if section == "amqp" else f"{section}."
             for kind, name, default in (("tcp", "listen", port), ("ssl", "tls_listen", "")):
                 key = f"{prefix}listeners.{kind}"
-                listeners = list(self._source.take_all(key).values())
-                if default and not listeners:
-                    listeners = [default]
-                if listeners and is_enabled:
+                is_given = self._source.has(key)
+                listeners = self._take_listeners(key) if is_given else [default]
+                if (is_given or default) and is_enabled:
                     addresses = [one for text in listeners for one in self._addresses(text)]
                     self._source.set(f"{section}.{name}", list(dict.fromkeys(addresses)), key)
             if self._source.take_flag(f"{prefix}proxy_protocol"):
@@ -177,6 +200,8 @@ class _Converter:
             secured += legacy
         else:
             plain += legacy
+        plain += self._take_further_addresses("management.listeners.tcp")
+        secured += self._take_further_addresses("management.listeners.ssl")
         has_management = any(name.endswith("_management") for name in self._source.plugins)
         if not (has_management or self._source.has_plugin("tracing", "top")):
             plain = secured = []
@@ -186,7 +211,9 @@ class _Converter:
                 "management.tls_listen", list(dict.fromkeys(secured)), "management.ssl"
             )
         metrics = listener("prometheus.tcp", "15692")
+        metrics += self._take_further_addresses("prometheus.listeners.tcp")
         is_protected = self._source.take_flag("prometheus.authentication.enabled")
+        is_protected |= bool(self._source.take_all("prometheus.listeners.ssl"))
         if self._source.take_all("prometheus.ssl") or is_protected:
             self._source.notify(
                 "prometheus", "is protected, so get /metrics from the management port"

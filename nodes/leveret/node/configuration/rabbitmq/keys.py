@@ -69,11 +69,13 @@ _STAMP_ADVICE: Final = "set node.timestamp_header or node.routing_node_header"
 
 LOG_LEVELS: Final = {"notice": "info", "critical": "error", "none": "error"}
 
+ZONE_TAG_KEY: Final = "quorum_queue.member_placement_tag"
+
 PROTOCOLS: Final = ("mqtt", "stomp", "web_mqtt", "web_stomp")
 
 _TUNING: Final = (
     r"(log|raft|quorum_queue|classic_queue|mnesia\w*|distribution|aten|sysmon_handler|ra|osiris"
-    r"|management_agent|management\.sample_retention_policies|cluster_tags|node_tags|khepri\w*"
+    r"|management_agent|management\.sample_retention_policies|cluster_tags|khepri\w*"
     r"|log_levels|lager|kernel|sasl|os_mon|erlang|socket_writer|metadata_store|amqp_client"
     r"|stream\.replication|credentials_obfuscation|config_entry_decoder|definitions\.hashing)\..*"
     r"|(\w+\.)?(tcp_listen_options(?!\.(ip|ifaddr|bind_to_device)\b)|num_\w*acceptors)(\..*)?"
@@ -93,6 +95,7 @@ _TUNING: Final = (
     r"\.(compress|backlog|\w+_timeout|max_keepalive|cowboy_opts\..*)"
     r"|web_(mqtt|stomp)\.((cowboy|ws|cowboy_ws)_opts\..*|use_file_handle_cache)"
     r"|mqtt\.(prefetch|retained_message_store\w*|mailbox_soft_limit|durable_queue_type)"
+    r"|listeners\.startup_delay|sole_connection\..*|mqtt\.qos0_\w+|amqp10_client\..*"
     r"|consumer_disconnected_timeout|http_dispatch\.access_log_dir"
     r"|stream\.(data_dir|read_ahead\w*|initial_credits|credits_\w+|advertised_(tls_)?port)"
     r"|auth_ldap\.(log|idle_timeout|(connection_)?pool_size)|auth_http\.connection_timeout"
@@ -104,7 +107,8 @@ _TUNING: Final = (
 )
 _LIMITS: Final = (
     r"channel_max_per_node|consumer_max_per_channel|session_max_per_connection|initial_frame_max"
-    r"|total_memory_available_override_value"
+    r"|total_memory_available_override_value|channel_tx_message_max|policies\.max_\w+"
+    r"|management\.polling_consumer\..*"
     r"|link_max_per_session|ranch_connection_max|vhost_max|cluster_(queue|exchange)_limit"
     r"|(default_policies|runtime_parameters|deprecated_features|permit_deprecated_features"
     r"|queue_types|exchange_types|default_consumer_prefetch)\..*"
@@ -124,7 +128,8 @@ _FEATURES: Final = (
     r"|management\.(content_security_policy|strict_transport_security|cors_.*)"
     r"|(rabbitmq_)?management\.credential_encryption_secret|web_(mqtt|stomp)\.hsts\.policy"
     r"|management\.(definitions\.require_json_extension|http\.hide_allow_header)"
-    r"|channel_interceptor\.priorities\..*"
+    r"|channel_interceptor\.priorities\..*|consumer_timeout_response"
+    r"|(rabbitmq_)?event_exchange\.runtime_parameters\.include_value"
     r"|mqtt\.(disconnect_on_unauthorized|ssl_cert_login(_san_\w+)?)"
     r"|stomp\.(implicit_connect|hide_server_info|default_(topic_exchange|nack_requeue)|trailing_lf)"
     r"|(stomp|stream)\.ssl_cert_login|web_stomp\.(ws_frame|use_http_auth)"
@@ -166,6 +171,7 @@ REASONS: Final = {
     r"management\.oauth_disable_basic_auth": "to turn passwords off, set management.password_login",
     r"(cluster_(formation|nodes)|rabbitmq_peer_discovery_\w+|autocluster)(\..*)?": "this node"
     " does NOT join a cluster; set node.join and node.token",
+    r"node_tags\..*": "if a tag names this node's zone, set node.zone",
     r"cluster_name": "run `leveret ctl set_cluster_name`",
     r"default_queue_type": "every durable queue is replicated anyway, but see `leveret ctl"
     " update_vhost_metadata`",
