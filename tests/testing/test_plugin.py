@@ -294,7 +294,7 @@ async def trial(flow):
 
 
 def test_an_earlier_eager_call_runs_the_hooks_on_another_loop():
-    assert app.task(lambda: "loop" in shared, name="look").apply().get()
+    assert app.task(name="look")(lambda: "loop" in shared).apply().get()
 
 
 async def test_the_loop_is_shared_and_time_is_skipped(leveret_worker):

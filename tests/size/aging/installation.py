@@ -11,15 +11,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 from unittest.mock import patch
-from urllib.parse import parse_qsl
 
 import trio
 
 from leveret.client import blocking, connect
 from leveret.tasks import App
-from leveret.tasks.app import bulk
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 from tests.size.aging.farm import make_app
@@ -27,7 +24,6 @@ from tests.size.kinds import STREAM, Site
 from tests.support import http_api
 
 WORKER = "hare@farm"
-API_URL = "http://guest:guest@broker.test"
 in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True)
 
 
@@ -76,13 +72,6 @@ async def installed() -> AsyncIterator[Installation]:
         enter = stack.enter_async_context
         with patch.object(http_api, "cluster", partial(cluster, loopback=True)):
             nodes = await enter(http_api.managed())
-
-        def send(_: object, method: str, target: str, body: str | None = None) -> Any:
-            path, _, query = f"/api/{target}".partition("?")
-            call = partial(nodes.api.call, **dict(parse_qsl(query)))
-            return trio.from_thread.run(call, method, path, body and body.encode()).fields
-
-        stack.enter_context(patch.object(bulk._HttpApi, "send", send))
         await skip(3)  # The cluster agrees on its format.
         url = f"{nodes.cluster.url}?heartbeat=0"
         connection = await enter(connect(url))

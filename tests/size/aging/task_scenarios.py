@@ -7,7 +7,7 @@ import trio
 
 from leveret.tasks import Exchange, FailedCalls, GroupResult, Queue, chord, exceptions, group
 from tests.size.aging.farm import DAY_S, YEAR_S, make_app
-from tests.size.aging.installation import API_URL, WORKER, repeats
+from tests.size.aging.installation import WORKER, repeats
 
 REPLY = {"destination": [WORKER], "timeout": 60}
 
@@ -132,7 +132,7 @@ def failures(site):
         chord([tasks["fail"].s()], tasks["echo"].s().on_error(tasks["echo"].si())).delay().get()
     with pytest.raises(ValueError, match="a fox"):
         tasks["fail"].delay().get()
-    failed = FailedCalls(API_URL, task="fail")
+    failed = FailedCalls(site.app, task="fail")
     failed.discard()
     failed.rerun()
 

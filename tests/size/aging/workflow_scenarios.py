@@ -4,7 +4,7 @@ import pytest
 
 from leveret.tasks import WorkflowRuns
 from leveret.tasks.workflows import Cancelled, RunEnded
-from tests.size.aging.installation import API_URL, repeats
+from tests.size.aging.installation import repeats
 
 
 @repeats(
@@ -72,6 +72,6 @@ def failed_runs(site):
     name = f"{site.new_name()}-broken"
     with pytest.raises(ValueError, match="a fox"):
         site.app.workflows["broken"].start(name).result()
-    WorkflowRuns(API_URL, "failure", text=name).resume()
-    WorkflowRuns(API_URL, "failure", text=name).retry()
-    WorkflowRuns(API_URL, "running", text=name).cancel()
+    WorkflowRuns(site.app, "failure", text=name).resume()
+    WorkflowRuns(site.app, "failure", text=name).retry()
+    WorkflowRuns(site.app, "running", text=name).cancel()
