@@ -144,7 +144,7 @@ def test_an_invariant_finds_a_missing_statement(
     [
         ("seen_keys:SeenKeys.release", "are_dropped or expires_ms is None", "expires_ms is None"),
         ("seen_keys:SeenKeys.release", "are_dropped or expires_ms is None", "True"),
-        ("seen_keys:SeenKeys.to_wire", "list(self._by_sequence.items())", "[]"),
+        ("seen_keys:SeenKeys.to_wire", "return [", "return [], []  # "),
         ("seen_keys:SeenKeys._has_expired", "expires_ms <= now_ms", "False"),
     ],
 )

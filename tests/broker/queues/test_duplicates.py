@@ -18,6 +18,9 @@ from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.seen_keys import MessageKey
 from leveret.catalog.commands import DeclareQueue
 from leveret.client import Channel, ClientError, Properties, connect
+from leveret.management.operations.queues import actions
+from leveret.protocols.stomp.frames import Frame
+from leveret.protocols.stomp.headers import queue_arguments
 from leveret.testing import cluster
 from tests.support.http_api import managed
 
@@ -179,6 +182,39 @@ async def test_a_retry_is_no_duplicate(arguments: Any, headers: Any, expected: s
         assert await drain(channel) == expected
 
 
+@pytest.mark.parametrize("arguments", [ON, FOR_A_MINUTE])
+async def test_a_moved_message_is_no_duplicate_but_has_its_key(arguments: Any) -> None:
+    async with managed() as here, connect(here.cluster.url) as client, client.channel() as channel:
+        await channel.declare_queue("q", arguments=arguments)
+        await channel.declare_queue("source")
+        await send(channel, "a")
+        await send(channel, "a", "b", to="source")
+        [node] = here.parts.values()
+        await actions.move_messages(node, vhost="/", source="source", destination="q", count=2)
+        await send(channel, "a", "b")
+
+        assert await drain(channel) == ("a a b" if arguments == ON else "a a b b")
+
+
+def test_a_stomp_frame_has_the_key_and_time_of_its_message_not_of_its_queue() -> None:
+    headers = {"x-message-deduplication": "true", KEY: "order-7", "x-cache-ttl": "5"}
+
+    assert queue_arguments(Frame("SEND", headers)) == ON
+
+
+async def test_a_trace_says_that_a_message_was_a_duplicate() -> None:
+    async with managed() as here, connect(here.cluster.url) as client, client.channel() as channel:
+        await channel.declare_queue("q", arguments=ON)
+        await send(channel, "a", task="feed", id="first")
+        await send(channel, "a", task="feed", id="second")
+        await trio.sleep(5)
+
+        steps = (await here.api.get("/api/trace/second"))["steps"]
+
+    assert [step["kind"] for step in steps] == ["published", "dropped"]
+    assert steps[-1]["text"].endswith("an earlier message had the same deduplication key")
+
+
 async def test_duplicates_show_in_the_balance_and_the_drops() -> None:
     async with managed() as here, connect(here.cluster.url) as client, client.channel() as channel:
         await channel.declare_queue("q", arguments=ON)
@@ -213,6 +249,23 @@ async def test_an_invalid_value_is_refused_and_turns_it_off_in_a_stored_queue(
     assert stored.deduplication is None
 
 
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("exchanges", {"type": "x-message-deduplication"}),
+        ("exchanges", {"type": "direct", "arguments": ON}),
+        ("queues", {"durable": True, "arguments": {**ON, "x-queue-type": "stream"}}),
+        ("policies", {"pattern": "q", "definition": ON}),
+    ],
+)
+async def test_the_other_forms_are_refused_by_name(path: str, body: Any) -> None:
+    async with managed() as here:
+        answer = await here.api.call("PUT", f"/api/{path}/%2F/q", body)
+
+    assert answer.status == 400
+    assert "x-message-deduplication" in answer.json["reason"]
+
+
 async def test_a_redeclaration_may_leave_it_out_but_not_add_it() -> None:
     async with queue(FOR_A_MINUTE) as channel:
         await channel.declare_queue("q")
@@ -244,6 +297,26 @@ async def test_the_old_format_refuses_a_new_queue_and_keeps_a_stored_one_as_it_w
         await send(channel, *"bb")
 
         assert await drain(channel) == "a a b"
+
+
+def test_a_former_owner_stores_no_key() -> None:
+    machine = ShardMachine()
+    machine.apply(1, 0, commands.Claim(1, "", "owner", None).encode(), 0)
+    number = machine.queues[1].owners.of_queue.number
+    replies = []
+    for index, claimed in enumerate((number + 1, number, number), 2):
+        command = commands.enqueue_unique(
+            1,
+            [b"message"],
+            commands.Checks([PublisherRange("", 0, 1)]),
+            number=claimed,
+            keys=[MessageKey(b"a", 9, is_repeat=False)],
+            keys_max=9,
+            released=((), ()),
+        )
+        replies.append(machine.apply(index, 0, bytes(command), 0))
+
+    assert replies == ["stale", "ok", ("duplicates", (0,), "ok")]
 
 
 def test_a_resent_duplicate_counts_once_and_stays_dropped() -> None:

@@ -462,7 +462,7 @@ class EnqueueBatcher:
         if self.features.deduplication is not None:
             match reply:
                 case ("duplicates", [*positions], other_reply):
-                    self._report_duplicates(batches, set(cast("list[int]", positions)))
+                    self._report_duplicates(batches, cast("list[int]", positions))
                     reply = other_reply
         if self.gate is not None and is_from_log:
             self.gate.on_reply(batches, is_stored=reply == machine.OK)
@@ -486,12 +486,11 @@ class EnqueueBatcher:
             return
         self._complete_refused(batches, reply, limit)
 
-    def _report_duplicates(self, batches: list[PublishBatch], positions: set[int]) -> None:
-        first = 0
-        for batch in batches:
-            if own := [at for at in range(len(batch.records)) if first + at in positions]:
-                self._context.drops.on_duplicates(self.features, batch.records[own[0]], len(own))
-            first += len(batch.records)
+    def _report_duplicates(self, batches: list[PublishBatch], positions: list[int]) -> None:
+        records = [record for batch in batches for record in batch.records]
+        duplicates = [records[at] for at in positions]
+        self._context.drops.on_duplicates(self.features, duplicates[0], len(duplicates))
+        self._context.recorder.on_removed(self._uid, "dropped", duplicates, "duplicate")
 
     def on_queue_deleted(self, batches: list[PublishBatch]) -> None:
         """Complete batches that came too late. Those for a delay queue were meant for others."""

@@ -7,6 +7,7 @@ earlier if its message is dropped. `queues/duplicates.py` reads the keys from th
 from __future__ import annotations
 
 from collections import OrderedDict
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
@@ -34,9 +35,13 @@ class SeenKeys:
 
     __slots__ = ("_by_sequence", "_sequences")
 
-    def __init__(self, wire: Sequence[tuple[int, tuple[bytes, int | None]]] = ()) -> None:
-        self._by_sequence = OrderedDict(wire)
-        self._sequences = {digest: sequence for sequence, (digest, _) in wire}
+    def __init__(
+        self, sequences: Sequence[int] = (), keys: Sequence[tuple[bytes, int | None]] = ()
+    ) -> None:
+        self._by_sequence = OrderedDict(zip(sequences, keys, strict=True))
+        self._sequences: dict[bytes, int] = dict(
+            zip(map(itemgetter(0), keys), sequences, strict=True)
+        )
 
     def __len__(self) -> int:
         return len(self._sequences)
@@ -78,6 +83,7 @@ class SeenKeys:
         digest, _ = self._by_sequence.pop(sequence)
         del self._sequences[digest]
 
-    def to_wire(self) -> list[tuple[int, tuple[bytes, int | None]]]:
-        """Return the argument that recreates this state."""
-        return list(self._by_sequence.items())
+    def to_wire(self) -> tuple[list[int], list[tuple[bytes, int | None]]]:
+        """Return the arguments that recreate this state."""
+        # No key is ever moved, so the plain dictionary has the same order, and is far quicker.
+        return [*dict.keys(self._by_sequence)], [*dict.values(self._by_sequence)]

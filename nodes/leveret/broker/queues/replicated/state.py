@@ -1173,7 +1173,7 @@ _OPTIONAL_FIELDS: Final = (
     _OptionalField(
         is_present=attrgetter("seen_keys"),
         encode=lambda state: state.seen_keys and state.seen_keys.to_wire(),
-        decode=lambda wire: {"seen_keys": SeenKeys(wire)},
+        decode=lambda wire: {"seen_keys": SeenKeys(*wire)},
     ),
 )
 

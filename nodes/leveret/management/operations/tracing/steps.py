@@ -39,6 +39,7 @@ _DEAD_LETTER_REASONS: Final = {
     "expired": "it expired",
     "maxlen": "the queue was full",
     "delivery_limit": "consumers returned it too often",
+    "duplicate": "an earlier message had the same deduplication key",
 }
 _STATE_TEXTS: Final = {
     "PENDING": "is waiting",
