@@ -8,6 +8,7 @@ import pytest
 
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.incoming import PublisherRange
+from leveret.broker.queues.replicated.seen_keys import MessageKey
 from leveret.node.repair.salvage import _ShardReplay
 
 UID = 7
@@ -41,6 +42,24 @@ def test_a_command_for_a_lost_message_spares_the_one_that_got_its_number(command
     assert [live] == list(queue.live_ranges(1, 2))
     assert not queue.attribute("deadline", 2)
     assert not queue.attribute("due", 2)
+
+
+def test_a_lost_acknowledgement_makes_no_later_message_a_duplicate() -> None:
+    command = commands.enqueue_unique(
+        UID,
+        [b"message"],
+        commands.Checks([PublisherRange("", 0, 1)]),
+        number=None,
+        keys=[MessageKey(b"a", None, is_repeat=False)],
+        keys_max=9,
+        released=((), ()),
+    )
+    replay = replay_of(command)
+    replay.record_gap()
+
+    replay.apply_command(3, command, 0, is_damaged=False)
+
+    assert 2 == replay.machine.queues[UID].live_count
 
 
 def test_a_damaged_message_of_an_owner_keeps_its_number() -> None:

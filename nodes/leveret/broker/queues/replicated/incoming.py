@@ -173,7 +173,12 @@ class IncomingMessages:
         if (fields := self.keys[at]) is None or queue.seen_keys is None:
             return False
         key = MessageKey(*fields)
-        return not key.is_repeat and queue.seen_keys.has(key.digest, queue, self._stamp_ms)
+        sequence = queue.seen_keys.find(key.digest, self._stamp_ms)
+        if key.is_repeat or sequence is None:
+            return False
+        # An expired message may stay for a while, but it no longer stands for a new one.
+        deadline_ms = queue.attribute("deadline", sequence) if queue.is_live(sequence) else 0
+        return not 0 < deadline_ms <= self._stamp_ms
 
     def _append_one(self, queue: QueueState, at: int, offset: int) -> None:
         columns = {name: column[at : at + 1] for name, column in self.attributes.items()}

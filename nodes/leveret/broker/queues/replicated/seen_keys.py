@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from .state import QueueState
-
 SWEPT_KEYS_MAX: Final = 2
 """How many expired keys each new one removes, so that no command has to remove them all."""
 
@@ -46,14 +44,10 @@ class SeenKeys:
     def __len__(self) -> int:
         return len(self._sequences)
 
-    def has(self, digest: bytes, queue: QueueState, now_ms: int) -> bool:
-        """Return whether a new message with this key is a duplicate."""
-        if (sequence := self._sequences.get(digest)) is None:
-            return False
-        # An expired message may stay for a while, but no consumer will get it.
-        if queue.is_live(sequence) and 0 < queue.attribute("deadline", sequence) <= now_ms:
-            return False
-        return not self._has_expired(sequence, now_ms)
+    def find(self, digest: bytes, now_ms: int) -> int | None:
+        """Return the sequence number of the message with this key, unless the key has expired."""
+        sequence = self._sequences.get(digest)
+        return None if sequence is None or self._has_expired(sequence, now_ms) else sequence
 
     def add(self, key: MessageKey, sequence: int, now_ms: int, count_max: int) -> None:
         """Remember a stored message's key, and forget the oldest beyond `count_max`."""
