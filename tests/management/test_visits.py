@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import os
+import socket
+import struct
 import time
 import zlib
 from collections.abc import AsyncIterator
@@ -12,7 +14,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from leveret.management.http import connection
+from leveret.management.http import app, connection, event_stream
 from leveret.protocols.mqtt.packets import Connect, Publish
 from leveret.testing import broker
 from tests.protocols.mqtt.talk import encode
@@ -22,6 +24,10 @@ UPGRADE = (
     b"GET /ws HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Extensions: permessage-deflate\r\nSec-WebSocket-Version: 13\r\n"
     b"Sec-WebSocket-Key: " + base64.b64encode(os.urandom(16)) + b"\r\n\r\n"
+)
+H2C = (
+    b"GET / HTTP/1.1\r\nHost: a\r\nUpgrade: h2c\r\nConnection: Upgrade, HTTP2-Settings\r\n"
+    b"HTTP2-Settings: %b\r\n\r\n"
 )
 GUEST = b"Authorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\n"
 
@@ -98,7 +104,7 @@ async def test_websocket_messages_are_not_compressed(port: int) -> None:
 
     assert b" 101 " in accepted
     assert b"extensions" not in accepted.lower()
-    assert b"" == closed
+    assert (b"\x88", 1002) == (closed[:1], int.from_bytes(closed[2:4], "big"))
 
 
 async def test_websocket_messages_are_small_until_a_user_has_logged_in(port: int) -> None:
@@ -141,9 +147,9 @@ async def test_data_during_a_refused_websocket_handshake_is_no_error(
 @pytest.mark.parametrize(
     ("request_bytes", "status"),
     [
-        (UPGRADE.replace(b"permessage-deflate", b"\xff"), b"400"),
+        (UPGRADE.replace(b"Version: 13", b"Version: \xff"), b"400"),
         (UPGRADE.replace(b"Version: 13", b"Version: 1"), b"400"),
-        (b"GET / HTTP/1.1\r\nHost: a\r\nUpgrade: h2c\r\nHTTP2-Settings: a\r\n\r\n", b"101"),
+        (H2C % b"a", b"101"),
     ],
     ids=["not ASCII", "old WebSocket", "HTTP/2 settings"],
 )
@@ -155,3 +161,64 @@ async def test_a_malformed_upgrade_ends_the_connection_without_an_error(
         assert status == (await read_all(stream)).split()[1]
 
     assert [] == [record for record in caplog.records if record.levelname == "ERROR"]
+
+
+def request(line: bytes, headers: bytes = b"") -> bytes:
+    return line + b" HTTP/1.1\r\nHost: localhost\r\n" + headers + b"\r\n"
+
+
+LOGIN = frame(encode(Connect(4, "page", clean=True, user="guest", password=b"guest")))
+LEAVERS = {
+    "answer": [request(b"GET /api/overview", GUEST)],
+    "idle": [request(b"GET /api/whoami", GUEST), b""],
+    "two requests": [2 * request(b"GET /api/whoami", GUEST)],
+    "half a body": [request(b"PUT /api/queues/%2F/q", GUEST + b"Content-Length: 9\r\n") + b"{"],
+    "unread body": [request(b"POST /api/login", b"Content-Length: 99000\r\n") + bytes(60_000), b""],
+    "HTTP/2": [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b""],
+    "upgraded to HTTP/2": [H2C % b"AAMAAABk", b""],
+    "handshake": [UPGRADE],
+    "early data": [UPGRADE + LOGIN],
+    "silent WebSocket": [UPGRADE, b""],
+    "WebSocket at login": [UPGRADE, LOGIN],
+    "WebSocket": [UPGRADE, LOGIN, b""],
+    "closed WebSocket": [UPGRADE, LOGIN, frame(b"", first=0x88)],
+    "wrong protocol": [UPGRADE, 9 * frame(b"nonsense")],
+    "events": [request(b"GET /api/events?watch=/whoami", GUEST), b""],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resets", [False, True], ids=["closes", "resets"])
+async def test_a_client_that_leaves_frees_its_connection_without_an_error(
+    port: int, resets: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    ended, ends = trio.open_memory_channel[None](1)
+    run = connection.HttpConnection.run
+
+    async def run_and_tell(*arguments) -> None:
+        await run(*arguments)
+        ended.send_nowait(None)
+
+    monkeypatch.setattr(connection.HttpConnection, "run", run_and_tell)
+    monkeypatch.setattr(app, "DRAIN_TIMEOUT_S", 0)
+    monkeypatch.setattr(event_stream, "POLL_INTERVAL_S", 0.01)
+    for name, (first, *later) in LEAVERS.items():
+        async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
+            await stream.send_all(first)
+            for data in later:
+                await stream.receive_some()
+                await stream.send_all(data)
+            stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+        with trio.move_on_after(30) as waiting:
+            await ends.receive()
+
+        assert not waiting.cancelled_caught, name
+        assert [] == [record for record in caplog.records if record.levelname == "ERROR"], name
+
+
+async def test_a_client_that_has_finished_sending_gets_its_answer(port: int) -> None:
+    async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
+        await stream.send_all(request(b"GET /api/whoami", GUEST))
+        await stream.send_eof()
+
+        assert b'"guest"' in await read_all(stream)

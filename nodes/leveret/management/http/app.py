@@ -278,16 +278,10 @@ def _with_error_handling(app: ASGIApp) -> ASGIApp:
             return
         has_started = is_read = False
 
-        reading = trio.CancelScope()
-
         async def receive_request() -> Message:
             nonlocal is_read
             message = await receive()
             is_read = not message.get("more_body", False)
-            if is_read:
-                # File and event stream responses call `receive` from a second task. If that task
-                # got the end of the body, stop waiting for it here.
-                reading.cancel()
             return message
 
         async def send_response(message: Message) -> None:
@@ -297,8 +291,7 @@ def _with_error_handling(app: ASGIApp) -> ASGIApp:
                 # Drain the body, or the connection would close. Clients that wait for a 401 before
                 # they log in would then have to reconnect.
                 if not is_read:
-                    reading.deadline = trio.current_time() + DRAIN_TIMEOUT_S
-                    with reading:
+                    with trio.move_on_after(DRAIN_TIMEOUT_S):
                         while not is_read:
                             await receive_request()
                 present = {name for name, _ in message["headers"]}

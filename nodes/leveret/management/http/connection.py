@@ -20,12 +20,15 @@ import trio
 import wsproto.events
 from hypercorn.config import Config
 from hypercorn.events import Closed, Event, RawData
+from hypercorn.protocol.events import Event as StreamEvent
+from hypercorn.protocol.events import StreamClosed
 from hypercorn.protocol.h11 import H11Protocol, H11WSConnection
-from hypercorn.protocol.ws_stream import FrameTooLargeError, WebsocketBuffer
+from hypercorn.protocol.ws_stream import AppState, FrameTooLargeError, WebsocketBuffer, WSStream
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import AppWrapper, ConnectionState
-from starlette.requests import HTTPConnection
+from hypercorn.utils import ClientDisconnectedError, UnexpectedMessageError
+from starlette.requests import ClientDisconnect, HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from leveret.actors import TimerWheel
@@ -139,32 +142,32 @@ class HttpConnection:
         if self._proxied_ends is not None:
             scope["client"], scope["server"] = self._proxied_ends
         if scope["type"] == "websocket":
-            # Disable compression, which could expand a message to gigabytes, and limit the message
-            # size. Hypercorn has no setting for either.
             websocket: Any = send.__self__  # type: ignore[attr-defined]
-            websocket.handshake.extensions = None
+            websocket.__class__ = _WebSocketStream
+            # Hypercorn's own limit on the size of messages can't change at login.
             self._websocket_buffer = websocket.buffer = _LimitedWebsocketBuffer(self._cancel_scope)
-            await self._app(scope, receive, send)
+            with suppress(ClientDisconnectedError):
+                await self._app(scope, receive, partial(_send_to_websocket, send))
+            _discard_input(receive, send)
             return
-        is_read = is_answered = False
+        is_read = False
 
         async def receive_request() -> Message:
             nonlocal is_read
             message = await receive()
             is_read = is_read or not message.get("more_body", False)
-            if is_answered:
-                # Hypercorn reports the end of a response as a disconnect. That would cancel the
-                # sending task, and with it the idle timer.
-                await trio.sleep_forever()
             return message
 
         async def send_response(message: Message) -> None:
-            nonlocal is_answered
-            is_body = message["type"] == "http.response.body"
-            is_answered = is_answered or (is_body and not message.get("more_body", False))
-            await send(message)
+            if not is_read:
+                _discard_input(receive, send)
+            try:
+                await send(message)
+            except ClientDisconnectedError as error:
+                raise ClientDisconnect from error
 
-        await self._app(scope, receive_request, send_response)
+        with suppress(ClientDisconnect):
+            await self._app(scope, receive_request, send_response)
         if not is_read:
             # Close the connection, because nothing would read the rest of the request body.
             self.abort()
@@ -217,6 +220,44 @@ def fail_after_of(connection: HTTPConnection) -> FailAfter:
     return trio.fail_after if found is None else found.fail_after
 
 
+def _discard_input(receive: Any, send: Any) -> None:  # noqa: ANN401 - methods of Hypercorn's objects
+    """Drop what the client still sends, or Hypercorn would wait for ever to queue it."""
+
+    async def discard(_: Message) -> None:
+        pass
+
+    send.__self__.app_put = discard
+    with suppress(trio.WouldBlock):
+        receive.__self__.receive_nowait()  # This wakes the task that waits already.
+
+
+async def _send_to_websocket(send: Send, message: Message) -> None:
+    """Send `message`. Closing a WebSocket that is closed already does nothing.
+
+    Raises:
+        ClientDisconnectedError: the client has left, or Hypercorn has refused it.
+    """
+    try:
+        await send(message)
+    except (ClientDisconnectedError, UnexpectedMessageError) as error:
+        if message["type"] != "websocket.close":
+            raise ClientDisconnectedError from error
+
+
+class _WebSocketStream(WSStream):
+    """A WebSocket that also reports its end if the answer to a closing frame can't be sent."""
+
+    async def handle(self, event: StreamEvent) -> None:
+        if (
+            isinstance(event, StreamClosed)
+            and self.app_state is AppState.CONNECTED
+            and self.connection is not None
+            and self.connection.state is wsproto.ConnectionState.CLOSED
+        ):
+            await self.app_put({"type": "websocket.disconnect", "code": 1006, "reason": None})
+        await super().handle(event)
+
+
 class _LimitedWebsocketBuffer(WebsocketBuffer):
     """Buffers an incoming WebSocket message, and closes the connection if it is too large."""
 
@@ -244,6 +285,7 @@ class _ConnectionConfig(Config):
     include_server_header = False
     ssl_handshake_timeout = math.inf  # `HttpConnection` does the handshake.
     keep_alive_timeout = FIRST_REQUEST_TIMEOUT_S
+    websocket_enable_per_message_deflate = False  # A message could expand to gigabytes.
     errorlog = log
     is_unauthenticated = True
 
@@ -294,18 +336,27 @@ class _HypercornServer(TCPServer):
         try:
             await super()._read_data()
         except Exception as error:  # noqa: BLE001 - our application runs in other tasks
-            # Hypercorn fails on some malformed requests, such as a header that isn't ASCII.
+            # Hypercorn fails on some malformed requests, such as invalid HTTP/2 settings.
             log.debug("a client sent a malformed HTTP request", extra={"reason": repr(error)})
             if isinstance(self.protocol.protocol, H11Protocol):
                 with suppress(h11.LocalProtocolError):
                     await self.protocol.protocol._send_error_response(400)  # noqa: SLF001
             cast("HttpConnection", self.app).abort()
+        await self.context.terminated.set()  # No further request can come.
+        if not isinstance(self.protocol.protocol, H11Protocol):
+            # HTTP/2 would wait for ever for a client that left without a GOAWAY.
+            await self._end_requests()
+
+    async def _end_requests(self) -> None:
+        # HTTP/2 sends a GOAWAY each time, whose failure leads here again.
+        if isinstance(self.protocol.protocol, H11Protocol) or not self.protocol.protocol.closed:
+            await self.protocol.handle(Closed())
 
     async def _idle_timeout(self) -> None:
         # Hypercorn's own timer would also count the time in which the node stood still.
         fail_after = cast("HttpConnection", self.app).fail_after
         with suppress(trio.TooSlowError), fail_after(self.config.keep_alive_timeout):
-            await trio.sleep_forever()
+            await self.context.terminated.wait()
         with trio.CancelScope(shield=True):
             await self._initiate_server_close()
 
@@ -314,16 +365,20 @@ class _HypercornServer(TCPServer):
         with suppress(trio.BusyResourceError):
             if not isinstance(event, RawData):
                 await super().protocol_send(event)
+                if isinstance(event, Closed):
+                    # Or a request would go on waiting for the rest of its body.
+                    await self._end_requests()
                 return
             # Hypercorn shields its send, so a client that doesn't read would hold up a close.
-            async with self.send_lock:
-                try:
-                    await self.stream.send_all(event.data)
-                except trio.BrokenResourceError, trio.ClosedResourceError:
-                    await self.protocol.handle(Closed())
-                except trio.Cancelled:
-                    await trio.aclose_forcefully(self.stream)  # A part may have been sent.
-                    raise
+            try:
+                async with self.send_lock:
+                    try:
+                        await self.stream.send_all(event.data)
+                    except trio.Cancelled:
+                        await trio.aclose_forcefully(self.stream)  # A part may have been sent.
+                        raise
+            except trio.BrokenResourceError, trio.ClosedResourceError:
+                await self._end_requests()
 
 
 async def _handshake(stream: trio.SSLStream[trio.abc.Stream]) -> None:
