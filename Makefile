@@ -47,9 +47,10 @@ EXTRAS := tests/node/auth_backends tests/testing/test_django_project.py tests/tr
 	$(patsubst %,tests/tasks/compat/test_%.py,celery_amqp celery_backend real_kombu) \
 	$(wildcard tests/tasks/frameworks/test_django*.py) tests/tasks/beat/test_schedules.py tests/tasks/app/test_tracing.py \
 	$(wildcard tests/tasks/sending/test_outbox*.py)
-# The guides' examples, and the tests with frameworks and their add-ons.
+# The guides' examples, and the tests with frameworks, their add-ons and other services.
 FRAMEWORKS := tests/test_docs.py tests/conformance/test_examples.py tests/tasks/compat tests/tasks/frameworks \
-	tests/testing/test_plugin.py $(filter-out tests/tasks/compat/% tests/tasks/frameworks/%,$(EXTRAS))
+	tests/testing/test_plugin.py tests/processors/test_web_calls.py \
+	$(filter-out tests/tasks/compat/% tests/tasks/frameworks/%,$(EXTRAS))
 # Folders whose tests need npm packages.
 NODE := docs/examples/amqplib tests/management/page
 CLIENTS := $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
@@ -85,6 +86,7 @@ test-slow: $(VENV)/.installed ## the slow tests, the site, old dependencies, and
 test-newest: ## the guides' examples and the add-ons, with the newest Python and frameworks; choose tests by TESTS="..."
 	.ci/prepare --newest .venv-frameworks $(NEWEST_PYTHON)
 	.venv-frameworks/bin/python $(PYTEST) $(SHARED) $(or $(TESTS),$(FRAMEWORKS))
+	$(if $(TESTS),,.venv-frameworks/bin/python $(PYTEST) $(SOAK) tests/tasks/sending/test_outbox_databases.py)
 
 # CI=true seeds all randomness, so that results are reproducible; see tests/conftest.py.
 ci: $(VENV)/.installed ## test and then test-slow, measuring each test
