@@ -215,6 +215,7 @@ async def test_lists_show_connections_and_consumers(autojump_clock: MockClock) -
         connection["frame_max"],
         connection["channel_max"],
     )
+    assert "test" == connection["container_id"]
     assert "q" == consumer["queue"]["name"]
     assert [NODE] == [link["target_address"] for link in session["incoming_links"]]
     assert [(NODE, 99), ("/queues/q", 0)] == [

@@ -34,6 +34,7 @@ class Session:
         mechanism: str = "",
         channel_max: int = 0,
         frame_max: int = 0,
+        container_id: str = "",
         protocol: str,
     ) -> None:
         self.number = number
@@ -56,6 +57,8 @@ class Session:
         """The SASL mechanism used to log in."""
         self.channel_max = channel_max
         self.frame_max = frame_max
+        self.container_id = container_id
+        """The name of the client's container in AMQP 1.0, or ""."""
         self.connected_at_ms = 0
         """The time of the login, in milliseconds since 1970."""
         self.sent_bytes = 0

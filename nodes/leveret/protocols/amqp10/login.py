@@ -159,6 +159,7 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
             mechanism=self.mechanism,
             channel_max=channel_max,
             frame_max=self._protocol.frame_max,
+            container_id=str(open_frame.container_id),
             protocol="AMQP 1-0",
         )
 

@@ -145,6 +145,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The recent rate of received bytes per second; `send_rate` is the same for sent bytes."""
     send_rate: float = 0.0
     protocol: str = "AMQP 0-9-1"
+    container_id: str = ""
 
 
 class ClientInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -262,7 +263,7 @@ def list_connections(
 
     Columns: pid user peer_host peer_port state channels name user_provided_name node vhost host
     port ssl timeout connected_at client_properties auth_mechanism channel_max frame_max recv_oct
-    send_oct recv_rate send_rate protocol
+    send_oct recv_rate send_rate protocol container_id
 
     close_connection needs the pid. The state is running, blocked (by an alarm), closing, or
     sending (to a client that does not read).
@@ -401,6 +402,7 @@ async def _client_info(
             recv_rate=receiving,
             send_rate=sending,
             protocol=session.protocol,
+            container_id=session.container_id,
         ),
         channels=[
             ChannelInfo(
@@ -870,6 +872,7 @@ def _connection_json(client: ClientInfo) -> JsonObject:
         **pick_fields(one, "name", "node", "vhost", "user"),
         "user_who_performed_action": one.user,
         **pick_fields(one, "user_provided_name", "protocol"),
+        **(pick_fields(one, "container_id") if one.container_id else {}),
         "type": "network",
         **pick_fields(one, "state", "connected_at", "client_properties"),
         **pick_fields(one, "host", "port", "peer_host", "peer_port"),
