@@ -17,6 +17,7 @@ from typing import Any, Final, cast
 
 import h11
 import trio
+import wsproto.connection
 import wsproto.events
 from hypercorn.config import Config
 from hypercorn.events import Closed, Event, RawData
@@ -252,8 +253,9 @@ class _WebSocketStream(WSStream):
             isinstance(event, StreamClosed)
             and self.app_state is AppState.CONNECTED
             and self.connection is not None
-            and self.connection.state is wsproto.ConnectionState.CLOSED
+            and self.connection.state is wsproto.connection.ConnectionState.CLOSED
         ):
+            assert self.app_put is not None, "the application has accepted the WebSocket"
             await self.app_put({"type": "websocket.disconnect", "code": 1006, "reason": None})
         await super().handle(event)
 
