@@ -33,6 +33,7 @@ NOT_IN_RABBITMQ = (
     *("stream-compact", "stream-delete-retention", "consumer-disconnected-timeout"),
     *("acquired-limit", "member-placement-tag", "name-prefix", "stream-initial-offset"),
     "quorum-target-group-size",
+    *("message-deduplication", "deduplication-header", "cache-"),
 )
 
 

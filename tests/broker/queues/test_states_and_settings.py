@@ -33,6 +33,7 @@ DEAD_LETTERS = {"dead-letter-exchange": OWN_EXCHANGE}
 QUORUM = {"queue-type": "quorum"}
 STREAM = {"queue-type": "stream"}
 REFUSING = {"overflow": "reject-publish"}
+UNIQUE = {"message-deduplication": True, "deduplication-header": "group"}
 SYSTEM = {"leveret-system": "lock"}
 
 
@@ -161,6 +162,15 @@ TRIALS = {
         {"group-by": "group", "group-rate": 0.25},
         "publish wait resume drain wait drain",
         {"m n": ALIVE, "n -": GONE},
+    ),
+    "deduplication": Trial(
+        UNIQUE | {"cache-size": 1}, "publish resume drain", {"m": ALIVE, "n": GONE}
+    ),
+    "deduplication after its time": Trial(
+        UNIQUE | {"cache-ttl": 1},
+        "publish resume drain",
+        # A deferred message is stored along with the next one, so its key's time hasn't passed.
+        {"mn": f"ready settling held {NOT_DUE}", "m": "deferred", "n": GONE},
     ),
     "dead letter's key": Trial(
         DEAD_LETTERS | {"dead-letter-routing-key": "key"},
