@@ -13,6 +13,7 @@ from trio.testing import MockClock
 from leveret.client import connect
 from leveret.protocols.amqp10.performatives import (
     Accepted,
+    Attach,
     Detach,
     End,
     Error,
@@ -221,3 +222,18 @@ async def test_lists_show_connections_and_consumers(autojump_clock: MockClock) -
     assert [(NODE, 99), ("/queues/q", 0)] == [
         (link["source_address"], link["credit"]) for link in session["outgoing_links"]
     ]
+
+
+async def test_a_refused_link_frees_its_handle_but_an_open_one_keeps_it(
+    ask: Manager, one: Cluster
+) -> None:
+    await ask("PUT", "/queues/q", {})
+    client = await join(one)
+    assert (await client.attach("/queues/missing")).target is None
+    await client.expect(Detach)
+
+    assert (await client.attach("/queues/q")).target is not None
+    await client.expect(Flow)
+    await client.say(Attach("again", 0, True))
+
+    assert "amqp:session:handle-in-use" == (await client.expect(End)).error.condition

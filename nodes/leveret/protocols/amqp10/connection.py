@@ -437,9 +437,13 @@ class Amqp10Connection(OneChannelConnection[None]):
         if attach.handle >= LINKS_MAX:
             detail = f"handle {attach.handle} exceeds maximum ({LINKS_MAX - 1})"
             raise Amqp10Error(FRAMING_ERROR, detail, scope="connection")
-        if attach.handle in session.links:
-            detail = f"handle {attach.handle} is in use"
-            raise Amqp10Error(HANDLE_IN_USE, detail, scope="session")
+        if (old := session.links.get(attach.handle)) is not None:
+            if not old.is_detached:
+                detail = f"handle {attach.handle} is in use"
+                raise Amqp10Error(HANDLE_IN_USE, detail, scope="session")
+            # RabbitMQ's own clients reuse a handle without answering the broker's `detach`.
+            del session.links[attach.handle]
+            self._link_bytes -= old.size_bytes
         if (
             self._link_bytes + attach.size_bytes
             > LINK_MEMORY_FACTOR * self.flow.in_flight_bytes_max
@@ -556,7 +560,7 @@ class Amqp10Connection(OneChannelConnection[None]):
         self.detach(link, failure)
 
     def detach(self, link: Link, failure: Amqp10Error) -> None:
-        """Detach a link with an error. It stays registered until the client's `detach`."""
+        """Detach a link with an error. It stays registered until the client frees its handle."""
         if link.is_detached or link.session.is_ended:
             return
         self._log_error(failure)
