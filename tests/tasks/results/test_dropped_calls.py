@@ -442,7 +442,7 @@ async def test_a_wait_for_a_lost_call_ends(app, feed, leveret_drops, loss, state
             await app.AsyncResult(id_)
 
 
-@pytest.mark.parametrize("shape", ["alone", "child", "cleaned up"])
+@pytest.mark.parametrize("shape", ["alone", "parallel", "child", "cleaned up"])
 async def test_a_run_whose_step_was_purged_can_be_retried(app, feed, leveret_drops, shape):
     @app.task(name="report", queue="reports")
     async def report(): ...

@@ -42,6 +42,7 @@ from leveret.task_protocol.results import (
     revoked_message,
     state_properties,
 )
+from leveret.task_protocol.revocations import revocation_id
 
 from .dropped_call import DroppedCall
 
@@ -181,11 +182,11 @@ async def _delete_queues(context: JobContext, vhost: str, ended: Sequence[Droppe
 
 
 async def _store_revoked(
-    context: JobContext, vhost: str, calls: Iterable[Call], stored: Mapping[str, Report | None]
+    context: JobContext, vhost: str, calls: Collection[Call], stored: Mapping[str, Report | None]
 ) -> None:
     """Tell the runs and the readers of those calls that are in `stored`."""
     ended = {call.id: call for call in calls if call.id in stored}
-    await _end_steps(context, vhost, [call for call in ended.values() if call.run])
+    await _end_steps(context, vhost, [call for call in calls if call.run and call.id in ended])
     # A call that ignores its result needs none, unless a reader may wait for more of its output.
     unseen = {
         record_key(id_): id_
@@ -222,14 +223,14 @@ def _revoked_message(call: Call, old: Report | None, now_ms: int) -> tuple[Prope
 
 async def _end_steps(context: JobContext, vhost: str, steps: Iterable[Call]) -> None:
     """Fail the steps, as a revocation does. The first result in a history wins."""
-    by_run = defaultdict[str, list[str]](list)
+    by_run = defaultdict[str, list[tuple[str, str]]](list)
     for step in steps:
-        by_run[step.run].append(step.id)
-    for name, keys in by_run.items():
+        by_run[step.run].append((step.id, revocation_id(step.id, step.headers)))
+    for name, ids in by_run.items():
         run = context.catalog.model.queue(vhost, name)
         if run is not None and is_run(context, run):
             now_ms = context.services.now_ms()
-            records = [revoked_record(run, key) for key in keys]
+            records = [revoked_record(run, *pair) for pair in ids]
             messages = [(wire.encode(record, now_ms), record.body) for record in records]
             await store_messages(context, vhost, messages, name, name.partition("/")[0])
 

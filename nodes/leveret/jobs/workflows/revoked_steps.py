@@ -30,6 +30,7 @@ from leveret.jobs.revocations.waiting_calls import FoundCalls, find_calls
 from leveret.node.operations.errors import OperationError
 from leveret.node.operations.leaders import call_queue_leader
 from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.keys import revoked_record_id
 from leveret.task_protocol.histories.records import Record, StepFailed, StepSent
 from leveret.task_protocol.results import revoked_message
 
@@ -109,7 +110,7 @@ async def _end_steps(context: JobContext, vhost: str, runs: Collection[str]) -> 
             by_run[steps[key].run].append(key)
         for run, ended in by_run.items():
             with _sparing_other_runs(run):
-                ends = [revoked_record(run, key) for key in ended]
+                ends = [revoked_record(run, key, steps[key].revocation_id) for key in ended]
                 await publish_records(context, vhost, ends, run.name, run.name.partition("/")[0])
                 for key in ended:
                     del steps[key]
@@ -189,9 +190,10 @@ async def _find_idle(
     return (waiting - leased_calls(context, vhost)) | await absent_calls(context, vhost, absent)
 
 
-def revoked_record(run: Queue, key: str) -> Record:
+def revoked_record(run: Queue, key: str, revocation_id: str) -> Record:
     """Return the record that a worker writes when it discards a step's task."""
     _, body = revoked_message(key)
+    id_ = revoked_record_id(revocation_id)
     return StepFailed(
-        key, run=run.name, is_cancelled=True, request_id=key, content_type=_JSON, body=body
+        id_, run=run.name, is_cancelled=True, request_id=key, content_type=_JSON, body=body
     )

@@ -15,7 +15,7 @@ from typing import Final
 from leveret.task_protocol.labels import Labels, decode_labels
 
 from . import names, records, run_states
-from .keys import StepKeys
+from .keys import StepKeys, revoked_record_id
 from .records import (
     AcceptArguments,
     Admitted,
@@ -416,6 +416,7 @@ class History:
             self._begun_by_step_key[key] = record
             if self.keys.are_kept:  # its next result has the same ID
                 self._seen_ids.pop(key, None)
+                self._seen_ids.pop(revoked_record_id(self.keys.revocation_id(key)), None)
         elif type(record) is StepClosed:
             self.closed_steps[step_id] = record
         self._append_event(record)
@@ -622,7 +623,9 @@ class History:
         for step_id in step_ids:
             may_be_revoked = self.results.get(step_id) not in self._lone_failures
             if self.steps[step_id].step_kind == "task" and may_be_revoked:
-                self.keys.lift_revocation(self.step_key(step_id))
+                key = self.step_key(step_id)
+                self._seen_ids[revoked_record_id(self.keys.revocation_id(key))] = None
+                self.keys.lift_revocation(key)
 
     def _has_failed_alone(self, result: StepFailed) -> bool:
         """Return whether a task has failed by itself, while nothing else has happened."""

@@ -48,3 +48,12 @@ class StepKeys:
         """Return the ID whose revocation stops the task with this key. An ID stays revoked."""
         count = self._revocation_counts[key]
         return names.idempotency_key(key, str(count), "revocation") if count else key
+
+
+def revoked_record_id(revocation_id: str) -> str:
+    """Return the ID of the record that says that a step's task was revoked.
+
+    It isn't the step's key, because a revoked message may stay queued until the run has been
+    retried. Its record must then count as a repeat, and not as the end of the new task.
+    """
+    return f"{revocation_id}/revoked"

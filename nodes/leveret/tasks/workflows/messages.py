@@ -12,6 +12,7 @@ from leveret.amqp.system_queues import system_mark
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol.histories import names, places, wire
+from leveret.task_protocol.histories.keys import revoked_record_id
 from leveret.task_protocol.histories.records import (
     AttemptFailed,
     Record,
@@ -107,12 +108,14 @@ def requeue_message(start: Start, run: str) -> OutgoingMessage:
 
 
 def convert_result_for_destination(
-    result: OutgoingMessage, key: str, state: str
+    result: OutgoingMessage, key: str, state: str, revocation_id: str = ""
 ) -> list[OutgoingMessage]:
     """Return the messages to publish for a task's result.
 
     A result for a workflow run is converted to a history record, or dropped if it only reports
     progress. Any other result is returned unchanged.
+
+    revocation_id: that of a task. A child run has none.
     """
     run = result.routing_key
     if not names.is_history_queue(run):
@@ -120,6 +123,8 @@ def convert_result_for_destination(
     record: StepRecord
     if state == states.SUCCESS:
         record = StepDone(key)
+    elif state == states.REVOKED and revocation_id:
+        record = StepFailed(revoked_record_id(revocation_id), is_cancelled=True)
     elif state in states.PROPAGATE_STATES:
         record = StepFailed(key, is_cancelled=state == states.REVOKED)
     elif state == states.RETRY:

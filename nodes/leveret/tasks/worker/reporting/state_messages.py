@@ -16,6 +16,7 @@ from leveret.task_protocol.results import (
     REUSABLE_HEADER,
     TaskMeta,
 )
+from leveret.task_protocol.revocations import revocation_id
 from leveret.tasks import states
 from leveret.tasks.execution.runnable import RunnableTask
 from leveret.tasks.execution.runner import TaskResult
@@ -123,7 +124,8 @@ def state_messages(
         outgoing = state_message(
             meta, *addressing, finished_attempt=attempt, run_headers=run_headers
         )
-    return convert_result_for_destination(outgoing, request.id, meta.status)
+    revoking_id = revocation_id(request.id, request.headers)
+    return convert_result_for_destination(outgoing, request.id, meta.status, revoking_id)
 
 
 def failure_details(request: Request, result: TaskResult) -> tuple[str, object, str | None]:
