@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Final, NamedTuple
@@ -98,13 +99,25 @@ async def search_node(
     *,
     timeout_s: float,
     with_failed: bool = False,
+    needs_all: bool = True,
 ) -> None:
-    """Like `search_queues`, but call `visit` with each batch of calls that have one of the keys."""
+    """Like `search_queues`, but call `visit` with each batch of calls that have one of the keys.
+
+    needs_all: if False, one call is enough for each key. A whole backlog may share a key.
+    """
     wanted = set(keys)
     needs_bodies = any(map(may_be_hidden, wanted))
 
     async def search(queue: Queue) -> None:
-        sequences = await context.calls.find(queue, wanted)
+        limit = math.inf if needs_all else 1
+        while True:  # A candidate may have left, or share only the key's hash.
+            sequences = await context.calls.find(queue, wanted, limit)
+            await read(queue, sequences)
+            if len(sequences) < limit:
+                return
+            limit *= 2
+
+    async def read(queue: Queue, sequences: list[int]) -> None:
         for start in range(0, len(sequences), STEP_MESSAGES):
             peek = PeekSequences(sequences[start : start + STEP_MESSAGES], body_bytes=0)
             matches = []
@@ -116,10 +129,12 @@ async def search_node(
                     found |= body_keys(call, _read_body(context, queue, message))
                 if found := found & wanted:
                     matches.append(Match(message, call, found))
+                    if not needs_all:
+                        wanted.difference_update(found)
             await visit(queue, matches)
 
     await search_queues(
-        context, vhost, wanted, result, search, timeout_s=timeout_s, with_failed=with_failed
+        context, vhost, set(keys), result, search, timeout_s=timeout_s, with_failed=with_failed
     )
 
 

@@ -168,16 +168,19 @@ class CallIndex:
             uids.update(scope.to_visit, *filter(None, map(scope.table.get, hashes)))
         return self._shortest_first(uids)
 
-    async def find(self, queue: Queue, keys: Iterable[str]) -> list[int]:
-        """Return the messages that may have one of these keys."""
+    async def find(self, queue: Queue, keys: Iterable[str], limit: float = math.inf) -> list[int]:
+        """Return the messages that may have one of these keys, up to `limit` for each key."""
         if (index := await self._read_all(queue)) is None:
             return []
-        found = {
-            sequence
-            async for key in paced(keys)
-            async for sequence in paced(index.candidates(key))
-            if index.state.is_live(sequence)
-        }
+        found = set()
+        async for key in paced(keys):
+            count = 0
+            async for sequence in paced(index.candidates(key)):
+                if count >= limit:
+                    break
+                if index.state.is_live(sequence):
+                    found.add(sequence)
+                    count += 1
         return sorted(found)
 
     async def find_keys(

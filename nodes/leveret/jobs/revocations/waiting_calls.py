@@ -44,8 +44,9 @@ from .store import CallMarks, RevocationStore
 SEARCH_TIMEOUT_S: Final = 3.0
 RPC_TIMEOUT_S: Final = 4.0
 
-Mode = Literal["find", "release"]
-"""With "release", a search also frees what the calls hold."""
+Mode = Literal["find", "find any", "release"]
+"""With "find any", a node stops at a key's first call. With "release", a search also frees what the
+calls hold."""
 
 
 class FoundCalls(Searched, msgspec.Struct):
@@ -134,10 +135,13 @@ async def find_local_calls(
             raise OperationError("unavailable", f'queue "{queue.name}" is busy') from error
 
     with trio.move_on_after(SEARCH_TIMEOUT_S):
-        if mode == "find":  # an absence must be certain
+        if mode != "release":  # an absence must be certain
             for group in led_groups(context):
                 await catch_up(context, group)
-        await search_node(context, vhost, keys, found, visit, timeout_s=SEARCH_TIMEOUT_S)
+        needs_all = mode != "find any"
+        await search_node(
+            context, vhost, keys, found, visit, timeout_s=SEARCH_TIMEOUT_S, needs_all=needs_all
+        )
     return found
 
 

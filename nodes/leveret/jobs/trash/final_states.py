@@ -88,7 +88,7 @@ async def end_calls(context: JobContext, vhost: str, dropped: Sequence[DroppedCa
 
 
 async def _find(context: JobContext, vhost: str, keys: Collection[str]) -> FoundCalls:
-    found = await find_calls(context, vhost, keys, "find")
+    found = await find_calls(context, vhost, keys, "find any")
     if not found.is_complete:
         raise OperationError("unavailable", "not all nodes have searched their queues")
     return found
