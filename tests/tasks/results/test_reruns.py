@@ -7,10 +7,13 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from leveret.client import connect
 from leveret.jobs.calls import reruns
+from leveret.management.operations.monitoring import failed_calls
 from leveret.task_protocol import ids
 from leveret.tasks import App
 from leveret.tasks.exceptions import Ignore
+from leveret.tasks.worker.reporting import state_messages
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.support.management.failed_calls import CALLS
@@ -164,3 +167,37 @@ async def test_a_call_that_a_full_queue_refuses_keeps_its_failure(office):
 
     assert 0 < moved < 3
     assert [["FAILURE"] * 2] * (3 - moved) + [["PENDING"] * 2] * moved == states
+
+
+async def test_a_call_that_is_discarded_during_its_rerun_keeps_its_failure(office, leveret_drops):
+    async def discard_first(context, source, sequences, destination):
+        await remove(context, source, sequences, None)
+        return await remove(context, source, sequences, destination)
+
+    leveret_drops.expect("cancelled", "celery.failed-calls.celery")
+    remove = failed_calls._remove_failures
+    async with office.open():
+        [id_] = await office.fail()
+        with patch.object(failed_calls, "_remove_failures", discard_first):
+            assert 0 == (await office.rerun())["changed"]
+        assert ["FAILURE"] * 2 == await office.states(id_)
+
+
+async def test_a_purge_keeps_the_failure_of_a_rerun_that_an_old_worker_has_rejected(
+    office, leveret_drops
+):
+    leveret_drops.expect("purged", "morgue")
+    office.work.acks_on_failure = False
+    async with office.open(), connect(office.here.cluster.url) as one, one.channel() as channel:
+        [id_] = await office.fail()
+        await channel.declare_queue("morgue")
+        definition = {"dead-letter-exchange": "", "dead-letter-routing-key": "morgue"}
+        policy = {"pattern": "^celery$", "definition": definition}
+        await office.here.api.call("PUT", "/api/policies/%2F/morgue", policy)
+        await office.rerun()
+        with patch.object(state_messages, "AFTER_ATTEMPT_HEADER", "unknown"):
+            async with office.worker():
+                await trio.sleep(2)
+        assert 1 == await channel.purge_queue("morgue")
+        await trio.sleep(4)
+        assert ["FAILURE"] * 2 == await office.states(id_)

@@ -61,7 +61,7 @@ def read_dropped_call(
         call,
         read_successors(call, body),
         # Other messages may be left from a call that ended so long ago that its result has expired.
-        is_pending=is_only_copy and not has_failed and not _was_rejected(call),
+        is_pending=is_only_copy and not has_failed and not was_rejected(call),
         is_only_copy=is_only_copy,
         is_discarded_failure=has_failed and (traits is None or bool(traits.keeps_failures_of)),
     )
@@ -78,7 +78,8 @@ def _leads_to_others(context: JobContext, vhost: str, uid: int, record: Record, 
     return any(queue.uid != uid for queue in queues)
 
 
-def _was_rejected(call: Call) -> bool:
+def was_rejected(call: Call) -> bool:
+    """Return whether a consumer has made a dead letter of a call's message."""
     deaths = call.headers.get("x-death")
     return isinstance(deaths, list) and any(
         isinstance(death, dict) and death.get("reason") == "rejected" for death in deaths

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import batched
+from itertools import batched, filterfalse
 from typing import Final
 
 from leveret.actors import paced
@@ -44,7 +44,7 @@ from leveret.task_protocol.results import (
 )
 from leveret.task_protocol.revocations import revocation_id
 
-from .dropped_call import DroppedCall
+from .dropped_call import DroppedCall, was_rejected
 
 STEP_CALLS: Final = 500
 CLOCK_ERROR_MAX_MS: Final = 3_600_000
@@ -59,8 +59,9 @@ async def end_calls(context: JobContext, vhost: str, dropped: Sequence[DroppedCa
     """
     failures = [one for one in dropped if one.is_discarded_failure]
     await _delete_records(context, vhost, [one.call for one in failures])
+    # A worker of 2.0.0 doesn't mark the failure of a rejected rerun as that of the new run.
     others = [one.call for one in dropped if not one.is_discarded_failure]
-    await reopen_dropped(context, vhost, others)
+    await reopen_dropped(context, vhost, filterfalse(was_rejected, others))
     stored = await _read_open(context, vhost, [one.call for one in dropped])
     begun = {id_ for id_, report in stored.items() if report and not report.is_final}
     if copies := [one.call for one in dropped if not one.is_only_copy and one.call.id in begun]:

@@ -184,6 +184,8 @@ async def failed_calls(
             )
         else:
             batch.changed = len(sequences) if was_repeated else changed
+            if batch.changed < len(sequences):  # Any of them may have been discarded meanwhile.
+                reruns = []
         try:
             await repeat_through_failover(partial(reopen, context, vhost, reruns))
         except OperationError as cause:
