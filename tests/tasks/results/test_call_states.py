@@ -12,10 +12,13 @@ from leveret.extensions.call_states import GetCallStates
 from leveret.jobs import call_states
 from leveret.node.operations.table import SUPERUSER
 from leveret.task_protocol.ids import new_untagged_id
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import chain, chord, group
-from leveret.tasks.exceptions import UnknownCall
+from leveret.tasks.exceptions import Ignore, UnknownCall
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.results import call_states as finder
+from leveret.tasks.results.cache import state_message
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
@@ -350,3 +353,25 @@ def test_a_call_in_an_outbox_is_known(app, nap, leveret_blocking_broker, tmp_pat
         with pytest.raises(UnknownCall):
             app.AsyncResult("order-8").get(WITHIN_S)
     engine.dispose()
+
+
+@pytest.mark.usefixtures("autojump_clock", "_virtual_time")
+@pytest.mark.parametrize("earlier", ["STARTED", "RETRY", "output"])
+async def test_a_wait_outlasts_a_task_that_leaves_its_result_to_a_program(app, earlier):
+    @app.task(name="hand_over", bind=True, track_started=earlier != "RETRY")
+    async def hand_over(task):
+        if earlier == "RETRY" and not task.request.retries:
+            raise task.retry(countdown=0)
+        if earlier == "output":
+            task.emit("handed over")
+        raise Ignore
+
+    async with managed() as here, worker(app, here.cluster.url):
+        result = await hand_over.send()
+        with trio.move_on_after(90) as wait:
+            await result
+        assert wait.cancelled_caught
+        stored = state_message(TaskMeta(result.id, "SUCCESS", 7), RESULT_STREAM, result.id, "json")
+        async with connect(here.cluster.url) as one, one.channel() as channel:
+            await channel.publish(stored.body, RESULT_STREAM, properties=stored.properties)
+        assert 7 == await result

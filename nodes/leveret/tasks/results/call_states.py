@@ -17,7 +17,7 @@ from outcome import Outcome, Value
 
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.extensions.call_states import IDS_MAX, CallState, CallStates, GetCallStates
-from leveret.task_protocol import states
+from leveret.task_protocol import entries, states
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import TASK_NAME_HEADER
@@ -164,8 +164,13 @@ class CallFinder:
                 self._results.cache.stop_expecting(id_)
         # A worker stores a state before it gives its call up, so this order misses neither.
         stored = await read_stored(channel, absent, newest=True)
-        known = (id_ for id_, own in stored.by_key.items() if not _needs_call(own[-1].headers))
-        search.absent = set(absent).difference(known)
+        begun = {
+            id_: own[-1].headers
+            for id_, own in stored.by_key.items()
+            if _needs_call(own[-1].headers)
+        }
+        lost = begun.keys() - await _find_ignored(channel, begun)
+        search.absent = set(absent).difference(stored.by_key) | lost
 
     def _is_all_sent(self) -> Generator[float, None, bool]:
         """Return whether no pipeline or outbox has any call. A row may hide the IDs in it."""
@@ -194,6 +199,23 @@ def _needs_call(headers: Mapping[str, object]) -> bool:
     report = Report.from_headers(headers)
     is_of_call = TASK_NAME_HEADER in headers or bool(report.call_number)
     return is_of_call and report.state in states.UNREADY_STATES | {states.SNOOZED}
+
+
+async def _find_ignored(
+    channel: OperationChannel, begun: Mapping[str, Mapping[str, object]]
+) -> set[str]:
+    """Return the calls that have raised `Ignore`, and so leave their results to a program.
+
+    begun: the headers of each call's last state.
+    """
+    ids = {entries.record_key(id_): id_ for id_ in begun}
+    ignored = set()
+    for key, own in (await read_stored(channel, list(ids), newest=True)).by_key.items():
+        last = entries.decode_batch(own[-1].headers, own[-1].body, 0)
+        number = Report.from_headers(begun[ids[key]]).call_number
+        if last and last.state == states.IGNORED and last.author.call_number >= number:
+            ignored.add(ids[key])
+    return ignored
 
 
 async def _ask(

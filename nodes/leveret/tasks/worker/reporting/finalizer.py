@@ -226,6 +226,8 @@ class TaskFinalizer:
         )
         if call.record is not None:
             await self._end_record(call.request.id, call.record, result, final)
+        elif result.state == states.IGNORED and not final and isinstance(call, Attempt):
+            await self.publisher.mark_ignored(call)
         if not final and plan.final_state in _TRACED_STATES:
             await self._direct_replies.trace_result(request, result)
         if batch is not None and plan.follow_ups is not FollowUps.NONE:
