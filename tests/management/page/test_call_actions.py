@@ -227,3 +227,17 @@ async def test_a_revoked_call_that_runs_on_can_be_stopped_but_not_repeated(drive
     async with visited(driver) as here, worker(app, here.broker.url):
         running = await doze.send()
         await here.does(steps)
+
+
+async def test_a_later_task_of_a_chain_is_not_called_unknown(driver) -> None:
+    def steps(visitor: Visitor) -> None:
+        visitor.log_in()
+        visitor.click("Tasks")
+        find_by_id(visitor, later.id)
+        visitor.see("Later task of a job pending", "//h2")
+
+    shop = Shop()
+    ship = shop.app.signature("ship", immutable=True)
+    async with visited(driver) as here, worker(shop.app, here.broker.url):
+        later = await (ship.clone().set(countdown=3600) | ship.clone()).send()
+        await here.does(steps)

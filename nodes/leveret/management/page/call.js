@@ -117,6 +117,12 @@ const ATTEMPT_COLUMNS = [
   { name: "Outcome", isLong: true, render: (attempt) => attempt.exception ?? attempt.result },
 ];
 
+/** Only a call's own message or state names its task. */
+function describeNameless({ state, waits_for }) {
+  if (waits_for === "task") return "Later task of a job";
+  return state ? "Call" : "Unknown call";
+}
+
 /** `onState` gets a text that changes whenever the call moves on. */
 export function Call({ vhost, id, onState }) {
   const [response, reload] = useCall(vhost, id);
@@ -127,7 +133,7 @@ export function Call({ vhost, id, onState }) {
     const attempts = call.attempts.map((attempt, index) => ({ ...attempt, index }));
     return html`<section>
         <h2>
-          <${Name} value=${call.name ?? "Unknown task"} /> <${CallBadge} state=${call.state} />
+          <${Name} value=${call.name ?? describeNameless(call)} /> <${CallBadge} state=${call.state} />
         </h2>
         <${CallFacts} vhost=${vhost} call=${call} />
         ${
