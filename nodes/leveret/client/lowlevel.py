@@ -168,6 +168,11 @@ def delivery_id(message: BaseMessage) -> str:
     return "" if message._session is None else message._delivery_id
 
 
+def was_cancelled(message: BaseMessage) -> bool:
+    """Return whether the broker has cancelled the consumer that held a resumable message."""
+    return message._session is not None and message._session.was_cancelled
+
+
 def is_shared(message: BaseMessage) -> bool:
     """Return whether a consumer that isn't resumable may have had a resumable message before."""
     return message._may_be_shared

@@ -54,6 +54,10 @@ class Call:
     """The reason why it must not start any more."""
     may_repeat: bool = False
     """Whether a worker that may have held it was lost."""
+    has_lost_queue: bool = False
+    """Whether a worker may have held it when its queue was deleted."""
+    may_be_lost: bool = False
+    """Whether that worker was dead or cut off at the time, or was killed later."""
     is_revoked: bool = False
     is_rerun: bool = False
 
@@ -160,6 +164,8 @@ class Model:
         is_forgotten = state == UNKNOWN or (state == REVOKED and call.is_revoked)
         if is_forgotten and self.may_have_expired(call):
             return  # A revoke makes an unknown ID REVOKED.
+        if state == UNKNOWN and any(one.may_be_lost for one in (call, *call.ancestors)):
+            return
         may_be_outdated = call.may_be_replaced and (not is_last or self.may_have_expired(call))
         if may_be_outdated and state in {FAILURE, REVOKED}:
             return  # The rerun hasn't reached it yet, or only a reader's cache is left.

@@ -259,6 +259,8 @@ class World:
     async def remove(self, queue, way):
         self.model.note(f"{queue}: {way}")
         removed = [call for call in self.calls_of(queue) if call.is_untouched]
+        if "delet" in way:
+            self.note_deletion(queue)
         self.expose(self.calls_of(queue))
         path = f"queues/%2F/{queue}"
         if way in {"purge_queue", "delete_queue"}:
@@ -271,6 +273,14 @@ class World:
             await self._confirm(f"{path}/deletion", f"{path}/deletion")
         for call in removed:
             call.forbidden_by = "its message was removed"
+
+    def note_deletion(self, queue):
+        is_dead = trio.current_time() < self.killed_s + TAKEOVER_S
+        is_cut_off = queue in self.workers and bool(self.failing_node)
+        for call in self.calls_of(queue):
+            if call.ended_s is None and not call.is_untouched:
+                call.has_lost_queue = True
+                call.may_be_lost |= is_cut_off or (is_dead and call.may_repeat)
 
     async def _confirm(self, preview_path, path, *fields):
         """Remove what a preview shows, as the management page does."""
@@ -329,6 +339,7 @@ class World:
             self.killed_s = trio.current_time()
             for call in self.calls_of(queue):
                 call.may_repeat = True
+                call.may_be_lost |= call.has_lost_queue
         getattr(self.workers.pop(queue), way)()
 
     async def restart_node(self, node, way, turns):

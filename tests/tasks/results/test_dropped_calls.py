@@ -8,6 +8,7 @@ import trio
 
 from leveret.broker.queues.logs.shard import Shard
 from leveret.client import Properties, connect
+from leveret.jobs import search
 from leveret.jobs.lookup import look_up
 from leveret.jobs.revocations.confirmation import read_states
 from leveret.jobs.trash import emptier, final_states
@@ -16,7 +17,7 @@ from leveret.node.operations.table import SUPERUSER
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX, RESULT_STREAM
 from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
 from leveret.tasks import chain, chord
-from leveret.tasks.exceptions import TaskRevokedError, UnknownCall
+from leveret.tasks.exceptions import Reject, TaskRevokedError, UnknownCall
 from leveret.tasks.results.cache import describe_run, state_message
 from leveret.testing.tasks import worker
 from leveret.transport.formats import NEWEST_FORMAT, Format
@@ -523,3 +524,68 @@ async def test_a_deleted_queue_spares_the_call_of_a_worker_that_is_cut_off(
 
             assert "fed" == await result
             life.stop()
+
+
+@pytest.mark.parametrize("is_declared_again", [False, True])
+@pytest.mark.parametrize("way", ["cut", "stop", "reject", "retry"])
+async def test_a_worker_ends_a_call_that_it_cannot_give_back(
+    app, feed, leveret_drops, way, is_declared_again
+):
+    @app.task(name="waver", bind=True)
+    async def waver(task):
+        if way == "reject":
+            raise Reject(requeue=True)
+        if way == "retry" and not task.request.retries:
+            raise task.retry(countdown=1)
+
+    app.conf.worker_prefetch_multiplier = 2
+    leveret_drops.expect("deleted", "celery")
+    async with farm() as (here, channel), trio.open_nursery() as nursery:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            life = Life(app, concurrency=1)
+            await nursery.start(life.run)
+            running = await feed.send(4)
+            waiting = await chain(waver.si(), feed.si()).send()
+            await trio.sleep(0.2)
+            assert 1 == len(life._worker.registry.reserved)
+            await channel.delete_queue("celery")
+            if is_declared_again:
+                await channel.declare_queue("celery", durable=True)
+            await trio.sleep(0.2)
+            if way == "cut":
+                life.cut_off()()
+            elif way == "stop":
+                life._worker.shut_down()
+
+            assert "fed" == await running
+            if way == "retry":
+                assert "fed" == await waiting
+            else:
+                await assert_revoked(waiting.parent, waiting)
+            life.stop()
+
+
+@pytest.mark.parametrize("shared", ["callback", "ID"])
+async def test_the_trash_reads_no_backlog_that_shares_an_id(
+    app, feed, leveret_drops, monkeypatch, shared
+):
+    def read_and_count(*arguments):
+        reads.append(1)
+        return read_call(*arguments)
+
+    reads = []
+    read_call = search.read_peeked_call
+    monkeypatch.setattr(search, "read_peeked_call", read_and_count)
+    leveret_drops.expect("purged", "farm")
+    link = feed.si().set(task_id="shared")
+    options = {"link": link} if shared == "callback" else {"task_id": "shared"}
+    async with farm() as (here, channel):
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            for queue in "farm", *["backlog"] * 20:
+                await feed.si().set(queue=queue, **options).send()
+        await channel.purge_queue("farm")
+        assert not await revoked(here, "shared")
+
+    assert 0 < len(reads) <= 2

@@ -664,7 +664,10 @@ class ChannelCore:
         """Handle the broker's basic.cancel, and return the affected consumer, if any."""
         if not method.nowait:
             self._wire.write(self.number, spec.BasicCancelOk(consumer_tag=method.consumer_tag))
-        return self.consumers.active.get(method.consumer_tag.encode())
+        consumer = self.consumers.active.get(method.consumer_tag.encode())
+        if consumer is not None and consumer.session is not None:
+            consumer.session.on_cancelled_by_broker()
+        return consumer
 
     def on_channel_close(self, close: spec.ChannelClose) -> None:
         """Handle the broker's channel.close, and fail the operation that caused it.

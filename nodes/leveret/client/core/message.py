@@ -25,6 +25,7 @@ class MessageSession(Protocol):
 
     queue: str
     name: str
+    was_cancelled: bool
 
     def on_settled(
         self, message: BaseMessage, settlement: Settlement | None, *, is_sent: bool

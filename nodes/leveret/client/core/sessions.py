@@ -162,6 +162,8 @@ class Session:
         self.has_consumer = True
         self.is_postponed = False
         """Whether its last resume has failed. It then goes last, so that it holds up no other."""
+        self.was_cancelled = False
+        """Whether the broker has cancelled its consumer while its deliveries were surely held."""
         self.suspends_on_timeout = channel.on_timeout is not None
         self.held: dict[str, BaseMessage] = {}
         """In the order of their arrival."""
@@ -184,6 +186,10 @@ class Session:
     def on_consumer_left(self) -> None:
         """Go on without a consumer."""
         self._channel.on_consumer_left(self)
+
+    def on_cancelled_by_broker(self) -> None:
+        """Note a basic.cancel, which usually means that the queue is deleted."""
+        self.was_cancelled |= not self._channel.is_suspended(self)
 
     # Deliveries
 

@@ -276,7 +276,7 @@ class WorkerActor(Actor[WorkerMessage]):
             try:
                 result = await self.stages.executor.execute(attempt, action)
             except Exception as error:
-                result = self.stages.reporter.fail_after_error(attempt, error)
+                result = await self.stages.reporter.result_after_error(attempt, error)
                 if result is None:
                     raise
             ending = await self.stages.reporter.report_and_settle(attempt, result)

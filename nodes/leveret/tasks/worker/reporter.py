@@ -50,6 +50,7 @@ from .attempts.decisions import (
 from .attempts.mailbox import TakenOver
 from .attempts.timing import REVOCATIONS_TIMEOUT_S
 from .conditions.unique_key import UniqueKeyManager
+from .intake.held_messages import MustWait
 from .ownership.owner import TaskOwnership
 from .pools import abandoned, fail_abandoned_task, thread_pool
 from .reporting.events import REASON_EXPIRED, REASON_TERMINATED
@@ -187,9 +188,11 @@ class ResultReporter:
 
     # Attempts
 
-    def fail_after_error(self, attempt: Attempt, error: Exception) -> TaskResult | None:
-        """Return the failure of an attempt that has raised `error`, unless it may run again."""
+    async def result_after_error(self, attempt: Attempt, error: Exception) -> TaskResult | None:
+        """Return the end of an attempt that has raised `error`, unless it may run again."""
         delivery = attempt.delivery
+        if not isinstance(error, MustWait) and await self._ownership.has_lost_queue(delivery):
+            return revoked_result("revoked")  # No queue would take it back, and no node knows it.
         may_run_again = not (delivery.redelivered or delivery.is_settled)
         if may_run_again or isinstance(error, ClientError | RequeueMessage):
             return None
@@ -210,6 +213,9 @@ class ResultReporter:
                 acks_on_timeout=self._should_ack(task, "acks_on_timeout"),
             )
             settlement = decide_settlement(result, facts)
+            if settlement is Settlement.REQUEUE and await self._ownership.has_lost_queue(delivery):
+                settlement = Settlement.ACK
+                result = revoked_result("revoked", result.runtime_s)
             if settlement is Settlement.REQUEUE and result.is_failure:  # it isn't the task's end
                 result = TaskResult(states.REJECTED, Reject(result.value, requeue=True))
             is_exclusive = task.ordered_by or KEY_HEADER in request.headers

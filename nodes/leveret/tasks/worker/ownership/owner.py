@@ -10,18 +10,24 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 
 import trio
 
 from leveret.client import ClientError, Message, lowlevel
 from leveret.client.core.owners import Owner
+from leveret.extensions.resumption import Check, Checked, Status
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.operations import Operation
-from leveret.tasks.transport.async_transport import AsyncTransport
+from leveret.tasks.transport.async_transport import AsyncTransport, retry_until_quorum
 from leveret.tasks.worker.attempts.attempt import ReceivedCall
-from leveret.tasks.worker.attempts.batched_lookup import cancel_on_interruption
+from leveret.tasks.worker.attempts.batched_lookup import (
+    CHECK_CHANNELS_MAX,
+    cancel_on_interruption,
+    lookup_channel,
+)
 from leveret.tasks.worker.attempts.receipt import OwnershipScheme, Receipt
 from leveret.tasks.worker.attempts.timing import UNCHECKED_S
 
@@ -37,6 +43,7 @@ class TaskOwnership:
         self._fallback = fallback
         self._core = lowlevel.connection_core(transport.connection)
         self._now = trio.lowlevel.current_clock().current_time
+        self._channels = trio.Semaphore(CHECK_CHANNELS_MAX)
 
     def scheme(self, delivery: Message) -> OwnershipScheme:
         """Return how this worker owns a delivery's task."""
@@ -61,6 +68,25 @@ class TaskOwnership:
         """Return whether a call that hasn't started here has finished. Wait while it is running."""
         assert call.receipt is not None
         return await self.scheme(call.receipt.delivery).has_finished(call.request, call.receipt)
+
+    async def has_lost_queue(self, delivery: Message) -> bool:
+        """Return whether a message's queue was deleted while this worker held the message.
+
+        A worker that was cut off at the time can't tell, because another may have taken over.
+        """
+        if not lowlevel.was_cancelled(delivery) or delivery.is_settled or delivery.is_stale:
+            return False
+        claim = lowlevel.delivery_claim(delivery)
+        question = Check(claim.queue, claim.session, [claim.delivery_id])
+        with suppress(ClientError):
+            ask = partial(self._check, question)
+            return await retry_until_quorum(self._transport.connection, ask) is Status.QUEUE_DELETED
+        return False
+
+    async def _check(self, question: Check) -> Status:
+        async with self._channels:
+            with lookup_channel(self._transport) as channel:
+                return (await lowlevel.request(channel, question, Checked)).statuses[0]
 
     def make_permanent(self, call: ReceivedCall) -> None:
         """Stop checking an attempt, because the broker has confirmed its early acknowledgement."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any
 
-from leveret.client import Channel, Properties, outcomes
+from leveret.client import Channel, Properties, lowlevel, outcomes
 from leveret.task_protocol import clock
 from leveret.tasks.config.call_options import PROPERTY_OPTIONS
 from leveret.tasks.exceptions import Retry
@@ -33,7 +33,7 @@ async def retry_in_place(
 ) -> bool:
     """Settle an attempt's delivery as a retry. Return False if `messages` must be published."""
     delivery = attempt.delivery
-    if delivery.is_settled or delivery.is_stale:
+    if delivery.is_settled or delivery.is_stale or lowlevel.was_cancelled(delivery):
         return False
     if len(messages) != 1 or attempt.request.earlier_retries:
         return False
