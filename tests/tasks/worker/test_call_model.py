@@ -34,20 +34,20 @@ MISTAKES = {
     "a revoke spares a signature's run": (
         SourceEdit(
             "leveret.jobs.workflows.revoked_runs:cancel_revoked_runs",
-            "for id_ in request.ids",
-            "for id_ in ()",
+            "set(request.ids)",
+            "set()",
         ),
         2,
         "nothing starts after its revoke has returned",
     ),
-    "a run's result leaves its chain's earlier failure": (
+    "a worker gives a call back to its deleted queue": (
         SourceEdit(
-            "leveret.tasks.workflows.writer:RunWriter._result_message",
-            "finished_attempt=0 if",
-            "finished_attempt=None if",
+            "leveret.tasks.worker.ownership.owner:TaskOwnership.has_lost_queue",
+            "not lowlevel.was_cancelled(delivery)",
+            "True",
         ),
-        3,
-        "a final state has a cause",
+        7,
+        "an accepted call is known until its result expires",
     ),
     "a deleted queue skips the trash": (
         SourceEdit("leveret.broker.queue_trash:trash_deleted_queue", "log.submit(", "("),
