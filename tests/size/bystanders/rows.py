@@ -237,7 +237,6 @@ _REQUESTS = {
     "take-key": _amqp(_request(_TAKE_KEY)),
     "release-key": _second(_TAKE_KEY, waiting_calls.ReleaseKey(_TAKE_KEY.key, "call")),
     "invoke": _reads(_request(operations.Invoke("list_failed_queues"))),
-    "read-reply": _reads(_request(operations.ReadReply())),
     "periodic-task": _reads(_request(periodic_tasks.ManagePeriodicTask("show", "x", "x"))),
     "follow-limits": _second(_DECLARE_LIMIT, _DECLARE_LIMIT),
     "change-limit": _second(_DECLARE_LIMIT, task_limits.ChangeLimit("pause", "api", seconds=1)),
@@ -361,6 +360,7 @@ WITHOUT_A_ROW = {
         *("stream CloseResponse", "stream ConsumerUpdateResponse"),
     },
     "only an envelope for the named requests": {"BasicRequest"},
+    "only the next part of a long reply, which its channel holds already": {"read-reply"},
     "the same code as `x-leveret-owner`, with a number that only the node knows": {
         "consume x-leveret-owner-resume"
     },

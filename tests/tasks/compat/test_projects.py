@@ -234,9 +234,12 @@ def test_a_plain_project_with_a_configuration_module_routes_and_a_schedule(tmp_p
                     raise OSError("no wind")
                 return [sacks, self.request.delivery_info["routing_key"]]
 
+            sent = []
+
             @app.task
             def sweep():
-                grind.apply_async([0], task_id="swept")
+                if not sent:  # On a busy machine, each later call would hide the last one's result.
+                    sent.append(grind.apply_async([0], task_id="swept"))
 
             @app.task
             def weigh(parts):
@@ -251,10 +254,12 @@ def test_a_plain_project_with_a_configuration_module_routes_and_a_schedule(tmp_p
             from mill.tasks import app, grind, weigh
             from celery import chord
             from celery.utils import worker_direct
-            import json
+            import json, time
             weigh.apply_async([[]], queue=worker_direct("w@mill")).get(timeout=60)
             total = chord(grind.s(sacks) for sacks in range(4))(weigh.s()).get(timeout=60)
             pool = app.control.inspect(["w@mill"], 60).stats()["w@mill"]["pool"]
+            while not app.AsyncResult("swept").exists():
+                time.sleep(0.05)
             swept = app.AsyncResult("swept").get(timeout=60)
             print(json.dumps([total, swept, pool["max-concurrency"]]))
             """,

@@ -267,7 +267,7 @@ def test_a_transaction_that_has_read_can_write_while_and_after_calls_are_sent(ru
 def test_a_run_is_known_once_its_start_has_committed(run):
     run("""
         import asyncio, pytest, trio
-        from leveret.tasks.sending.outbox.starts import PendingStart
+        from leveret.tasks.sending.outbox import starts
         from leveret.tasks.protocol.deadlines import Deadline
         from leveret.tasks.exceptions import OperationalError, TimeoutError
         from leveret.tasks.workflows import UnknownRun
@@ -335,17 +335,20 @@ def test_a_run_is_known_once_its_start_has_committed(run):
         async def in_turn(flow, key):
             pass
 
+        def is_pending(run):
+            marker = starts.start_marker(run._history_queue)
+            return starts._is_pending(app, starts._searches_of(app), marker, Deadline(60))
+
         with transaction():
             for number, start in enumerate([order.s(), in_turn.s(1), in_turn.s(1), order.s()]):
                 call(start.set(task_id=f"run-{number}"))
         for run in order.run("run-3"), in_turn.run("run-2"):
-            assert PendingStart(app, run._history_queue)._is_pending(Deadline(60)) and send_one()
+            assert is_pending(run) and send_one()
         send_all()
         assert ["run-3", "run-0", "run-1", "run-2"] == sent, sent
 
         threading._shutdown()  # as when the main thread of a server has returned
-        never = order.run("never started")._history_queue
-        assert PendingStart(app, never)._is_pending(Deadline(60)) is False
+        assert is_pending(order.run("never started")) is False
     """)
 
 
