@@ -14,7 +14,7 @@ _LISTINGS = (
     "GET /api/(connections|channels|consumers|exchanges|bindings|queues|delayed|dead-letters"
     "|definitions|failed-calls|periodic-tasks|tasks|task-queues|workflows|workflow-runs)(/{vhost})?"
     "|GET /api/(vhosts/{vhost}/(connections|channels)|queues/detailed|all-configuration)"
-    "|(GET|POST) /api/workflow-batches/.*"
+    "|(GET|POST) /api/workflow-batches/.*|GET /api/users/{user}/queues"
 )
 
 EXCEPTIONS: list[tuple[Rule, str, str]] = [
@@ -36,6 +36,12 @@ EXCEPTIONS: list[tuple[Rule, str, str]] = [
     ),
     ("grows", "GET /api/ids/{value}", "It searches the task queues of all virtual hosts."),
     ("grows", "GET /api/tasks/{vhost}/{id}", "It searches the task queues of a virtual host."),
+    (
+        "grows",
+        "request (call-states|close-revocations)",
+        "A call is absent only if no worker of its virtual host has it.",
+    ),
+    ("grows", "request invoke", "Its operations list or search a virtual host, as over HTTP."),
     ("grows", "(GET|POST) /api/periodic-tasks/{vhost}/.*", "Without an app, it looks for all."),
     ("writes", "POST /api/workflow-runs/.*/query", "A query is a message to a worker."),
     (

@@ -360,7 +360,7 @@ WITHOUT_A_ROW = {
         *("stream CloseResponse", "stream ConsumerUpdateResponse"),
     },
     "only an envelope for the named requests": {"BasicRequest"},
-    "only the next part of a long reply, which its channel holds already": {"read-reply"},
+    "only the next part of a long reply, which its channel holds already": {"request read-reply"},
     "the same code as `x-leveret-owner`, with a number that only the node knows": {
         "consume x-leveret-owner-resume"
     },
