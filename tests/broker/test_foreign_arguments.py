@@ -124,6 +124,17 @@ async def test_the_log_the_api_and_an_import_name_an_unknown_argument(autojump_c
     assert ["x-size", "x-colour", "x-shape"] == [one.split()[2] for one in report.json["left_out"]]
 
 
+async def test_the_options_of_deduplication_are_named_while_it_is_off(autojump_clock):
+    options = {"x-cache-size": 5, "x-cache-ttl": 5, "x-deduplication-header": "id"}
+    switch = "x-message-deduplication"
+    cases = ({}, [*options]), ({switch: False}, [*options]), ({switch: True}, None)
+    async with managed() as here:
+        for number, (given, expected) in enumerate(cases):
+            await put(here.api, f"queues/%2F/q{number}", arguments=options | given)
+            shown = await here.api.get(f"/api/queues/%2F/q{number}")
+            assert expected == shown.get("ignored_arguments")
+
+
 async def test_a_setting_that_lacks_its_companion_is_named(autojump_clock):
     arguments = {"x-queue-type": "quorum", "x-dead-letter-strategy": "at-least-once"}
     async with managed() as here:

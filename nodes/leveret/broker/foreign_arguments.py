@@ -15,7 +15,7 @@ from typing import Final, Literal, NamedTuple
 from leveret.amqp import errors
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT
 
-from .settings.table import ARGUMENTS
+from .settings.table import ARGUMENTS, DEDUPLICATION_ARGUMENTS
 from .stream_arguments import (
     FILTER_ARGUMENT,
     INITIAL_OFFSET_ARGUMENT,
@@ -146,6 +146,8 @@ def ignored_names(kind: Kind, arguments: Arguments) -> list[str]:
         or (kind == "queue" and f"x-{name}" in ARGUMENTS)  # Its prefix is missing.
     }
     names.update(one.name for one in _unsupported_in(kind, arguments))
+    if kind == "queue" and arguments.get("x-message-deduplication") is not True:
+        names |= (arguments.keys() & DEDUPLICATION_ARGUMENTS) - {"x-message-deduplication"}
     return sorted(names)
 
 
