@@ -76,6 +76,7 @@ async def test_a_call_is_made_again_until_it_works_and_has_the_same_key(
         b"",  # vanishes
         None,  # is silent
         b"no HTTP at all\r\n\r\n",
+        says(503, b"HTTP/1.1 200 OK\r\n", **{"bad name": "1"}),
         says(502, b"{} and no more", content_length="1000", connection="close"),
         says(503, b"later", retry_after="7"),
         says(body=b'"at last"'),
@@ -95,17 +96,25 @@ async def test_a_call_is_made_again_until_it_works_and_has_the_same_key(
 
 
 CUT_SHORT = says(body=b"{}", content_length="1000", connection="close")
+MALFORMED = says(**{"bad name": "1"})
 ANSWERS = [
     (says(204, b""), None),
     (says(201, b"", content_encoding="gzip"), None),
     (says(body=gzip.compress(b"[1]"), content_encoding="GZIP"), [1]),
     (says(body=zlib.compress(b"[2]"), content_encoding="deflate"), [2]),
+    (says(body=zlib.compress(b"[3]", wbits=-15), content_encoding="deflate"), [3]),
+    (says(body=gzip.compress(b"[4") + gzip.compress(b"]"), content_encoding="gzip"), [4]),
     (says(body=b"K\xf6ln", content_type='text/plain; charset="ISO-8859-1"'), "Köln"),
     (says(body='"Köln"'.encode(), content_type="application/json; charset=latin1"), "Köln"),
     (says(body=b"text", content_type="text/plain; charset=unknown"), "text"),
 ]
 UNUSABLE_ANSWERS = [
     (CUT_SHORT, "is incomplete"),
+    (MALFORMED, "illegal header line"),
+    (b"HTTP/1.1 103 Early\r\nlink: </a>\r\n\r\n" + MALFORMED, "illegal header line"),
+    (b"HTTP/1.1 200 OK\r\nconnection: close\r\n", "is incomplete"),
+    (says(body=gzip.compress(bytes(3 << 20)) * 2, content_encoding="gzip"), "is larger than"),
+    (says(body=gzip.compress(b"") * 101, content_encoding="gzip"), "more than 100"),
     (says(body=b"{}", content_length="1000"), "did not answer within"),
     (says(body=b"<html>"), "is not valid JSON"),
     (says(body=b"\xff\xd8\xff", content_type="image/jpeg"), "is not text"),

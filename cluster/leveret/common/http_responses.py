@@ -12,7 +12,10 @@ Fields = Iterable[tuple[bytes, bytes]]
 
 RETRY_AFTER_MAX_S: Final = 24 * 3600
 """A longer pause is probably a mistake, such as a timestamp in place of a duration."""
+GZIP_MEMBERS_MAX: Final = 100
+"""Each member costs a copy of the rest, so countless empty ones would block the event loop."""
 _DETECT_HEADER: Final = 32 + zlib.MAX_WBITS
+_NO_HEADER: Final = -zlib.MAX_WBITS
 
 
 def field_values(fields: Fields, name: bytes) -> list[str]:
@@ -47,21 +50,35 @@ def decode_content(fields: Fields, body: bytes, bytes_max: int) -> bytes:
     """
     names = ",".join(field_values(fields, b"content-encoding")).lower().replace(",", " ").split()
     codings = [name for name in names if name != "identity"]
-    is_complete = True
     if body and codings and len(body) <= bytes_max:
         if codings not in (["gzip"], ["x-gzip"], ["deflate"]):
             raise ValueError(
                 f"has the Content-Encoding {', '.join(codings)[:50]!r}, but only gzip and deflate "
                 "are supported"
             )
-        decompressor = zlib.decompressobj(_DETECT_HEADER)
-        try:
-            body = decompressor.decompress(body, bytes_max + 1)
-        except zlib.error:
-            body = b""
-        is_complete = decompressor.eof and not decompressor.unused_data
+        decoded = _inflate(body, _DETECT_HEADER, bytes_max)
+        if decoded is None and codings == ["deflate"]:  # Some servers omit zlib's wrapper.
+            decoded = _inflate(body, _NO_HEADER, bytes_max)
+        if decoded is None:
+            raise ValueError(f"is not a complete {codings[0]} stream")
+        body = decoded
     if len(body) > bytes_max:
         raise ValueError(f"is larger than {bytes_max} bytes")
-    if not is_complete:
-        raise ValueError(f"is not one complete {codings[0]} stream")
     return body
+
+
+def _inflate(data: bytes, wbits: int, bytes_max: int) -> bytes | None:
+    """Decompress all members, or just more than `bytes_max`. Return None for invalid data."""
+    decoded = bytearray()
+    for _ in range(GZIP_MEMBERS_MAX):
+        decompressor = zlib.decompressobj(wbits)
+        try:
+            decoded += decompressor.decompress(data, bytes_max + 1 - len(decoded))
+        except zlib.error:
+            return None
+        data = decompressor.unused_data
+        if len(decoded) > bytes_max or (decompressor.eof and not data):
+            return bytes(decoded)
+        if not decompressor.eof:
+            return None
+    raise ValueError(f"has more than {GZIP_MEMBERS_MAX} compressed members")

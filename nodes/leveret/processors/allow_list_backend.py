@@ -10,6 +10,7 @@ import httpcore2 as http
 import trio
 
 from .allowed_hosts import AllowedHost, HostRefused, allowed_addresses, check_host_allowed
+from .status_line import RecordingStream
 
 
 class AllowListBackend(http.AsyncNetworkBackend):
@@ -40,7 +41,7 @@ class AllowListBackend(http.AsyncNetworkBackend):
         failure: Exception = http.ConnectError(f"{host} has no address")
         for address in allowed_addresses(host, port, addresses, self._allow_list):
             try:
-                return await connect_to_address(address, port, timeout)
+                return RecordingStream(await connect_to_address(address, port, timeout))
             except (http.ConnectError, http.ConnectTimeout) as error:
                 failure = error
         raise failure

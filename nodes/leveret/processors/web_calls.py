@@ -29,6 +29,7 @@ from .definition import (
 from .destination import Destination
 from .expressions import INLINE_COST_MAX, Expression, ExpressionError, Template
 from .messages import JSON_CONTENT_TYPE, ProcessingFailed, encode_json, with_headers
+from .status_line import StatusLine
 from .web_response import WebResponse
 
 if TYPE_CHECKING:
@@ -332,6 +333,7 @@ class WebCaller:
         method = self._definition.method
         content = None if not body and method in {"GET", "DELETE"} else body
         web_response = None
+        status_line = StatusLine()
         failure = ""
         try:
             with trio.fail_after(self._definition.timeout_s):
@@ -365,7 +367,9 @@ class WebCaller:
         ) as error:
             failure = f"{type(error).__name__}: {error}".rstrip(": ")
         if web_response is None:
-            raise CallFailed(failure)
+            if (status := status_line.find_success()) is None:
+                raise CallFailed(failure)
+            web_response = WebResponse(http.Response(status), self._now_ms() / 1000)
         if failure:
             web_response.problem = f"is incomplete ({failure})"
         if web_response.status in RETRYABLE_STATUSES:
