@@ -52,7 +52,12 @@ class QueueTraits:
     """The queue whose failed messages it keeps."""
     route_header: str = ""
     """The header with the route that such a message gets back when it returns."""
-    attempt_headers: tuple[bytes, ...] = (ATTEMPTS_HEADER.encode(), b"retries", b"x-postponed")
+    attempt_headers: tuple[bytes, ...] = (
+        ATTEMPTS_HEADER.encode(),
+        b"retries",
+        b"x-postponed",
+        b"replaced_task_nesting",
+    )
     """A count above 0 in one of these marks a copy that replaces an earlier message."""
     pace_header: bytes = b"task"
     """The header whose text selects one of a queue's paces, if the group's name starts with it."""

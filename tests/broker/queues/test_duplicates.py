@@ -151,6 +151,37 @@ async def test_a_publish_right_after_the_end_of_its_predecessor_is_stored(
                         await send(channel, *"a"[:left])
 
 
+@pytest.mark.parametrize("name", [KEY, "order"])
+async def test_a_publish_after_an_acknowledgement_is_stored_although_many_follow(name: str) -> None:
+    key = Properties(headers={name: 1})
+    async with (
+        queue({**ON, KEY: name}) as channel,
+        channel._connection.channel(confirms=False) as hasty,
+    ):
+        await channel.declare_queue("even")
+        await channel.declare_queue("odd")
+        await channel.publish(b"old", "q", properties=key)
+        await (await hasty.get("q")).ack()
+        await hasty.publish(b"a", "q", properties=key)
+        for other in ("even", "odd") * 300:
+            await hasty.publish(bytes(500), other)
+        await trio.sleep(1)
+
+        assert await drain(channel) == "a"
+
+
+@pytest.mark.parametrize(("ending", "is_requeued"), [("ack", 0), ("reject", 0), ("nack", 1)])
+async def test_a_transaction_can_publish_a_key_that_it_ends(ending: str, is_requeued: int) -> None:
+    async with queue() as channel, channel._connection.channel(transactional=True) as atomic:
+        await send(channel, "a")
+        message = await atomic.get("q")
+        async with atomic.transaction():
+            await getattr(message, ending)()
+            await atomic.publish(b"new", "q", properties=Properties(headers={KEY: "a"}))
+
+        assert await drain(channel) == ("a" if is_requeued else "new")
+
+
 @pytest.mark.parametrize("arguments", [ON, FOR_A_MINUTE])
 @pytest.mark.parametrize("route", ["q", "detour"])
 async def test_a_dead_letter_that_returns_is_no_duplicate(arguments: Any, route: str) -> None:

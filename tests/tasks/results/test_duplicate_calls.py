@@ -34,7 +34,7 @@ async def test_the_successor_of_a_call_is_no_duplicate(app, way):
         if way == "retry":
             raise self.retry(kwargs={"is_last": True}, countdown=1)
         if way == "replace":
-            raise self.replace(feed.si(is_last=True))
+            raise self.replace(feed.si(is_last=True).set(headers=KEY))
         return "hungry"
 
     async with working(app):

@@ -12,7 +12,7 @@ from leveret.actors.pacing import STEP_ITEMS_MAX, Steps
 from leveret.amqp import errors
 from leveret.broker.clients.counters import ChannelCounts
 from leveret.broker.publishing.batch import ChannelIdentity
-from leveret.broker.queues.messages import Detach, LocalConsumer, Settle
+from leveret.broker.queues.messages import Detach, EndKeys, LocalConsumer, Settle
 from leveret.broker.queues.protocol import (
     MarkFailed,
     OrdinaryRetry,
@@ -50,6 +50,7 @@ _source_of = attrgetter("uid", "consumer")
 _sequence_of = attrgetter("sequence")
 _uid_of = attrgetter("uid")
 _consumer_of = attrgetter("consumer")
+_has_key = attrgetter("consumer.has_keys")
 
 
 def _by_consumer(messages: Iterable[UnackedMessage]) -> dict[LocalConsumer, list[int]]:
@@ -225,6 +226,20 @@ class AckHandler:
             self._apply_outcome("requeue", messages)
             yield
 
+    def end_keys(self) -> Steps[None]:
+        """Free the deduplication keys of the messages that the commit will remove.
+
+        Its publishes are stored first, and would otherwise count as their duplicates.
+        """
+        ended: dict[tuple[int, bool], list[int]] = {}
+        for outcome, messages in self._transaction.settlements:
+            if outcome in ("ack", "reject"):
+                for one in filter(_has_key, messages.values()):
+                    ended.setdefault((one.uid, outcome == "reject"), []).append(one.sequence)
+            yield
+        for (uid, are_dropped), sequences in ended.items():
+            send_to_queue(self._connection, uid, EndKeys(sequences, are_dropped))
+
     def commit(self) -> Steps[None]:
         """Apply the acks, nacks and rejects of the transaction.
 
@@ -294,6 +309,8 @@ class AckHandler:
                 queues[uid].acknowledged += len(sequences)
                 if consumer.stream is None:
                     pending.setdefault(uid, []).extend(sequences)
+                    if consumer.has_keys:  # Later publishes may overtake the next flush.
+                        send_to_queue(self._connection, uid, EndKeys(sequences, are_dropped=False))
                 else:
                     _, stream_acks = self._pending_stream_acks.setdefault(consumer, (uid, []))
                     stream_acks.extend(sequences)

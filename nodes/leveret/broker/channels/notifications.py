@@ -14,6 +14,7 @@ from leveret.broker.queues.messages import (
     Attach,
     ConfirmedSettle,
     Detach,
+    EndKeys,
     LocalConsumer,
     Settle,
 )
@@ -42,6 +43,7 @@ MessageToQueue = (
     | DeliveriesWritten
     | StreamCredit
     | Detach
+    | EndKeys
     | Settle
     | ConfirmedSettle
     | MarkFailed

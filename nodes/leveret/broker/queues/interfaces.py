@@ -384,8 +384,8 @@ class QueueActorState:
 
         If that leader fails, this node removes them from the queue."""
         self.left_to_leader: deque[tuple[int, bool]] | None = None
-        """For `duplicates.take_released`: the messages that local consumers have ended but that the
-        leader removes, and whether each is dropped."""
+        """For `duplicates.take_released`: the messages that local consumers have ended but whose
+        removal comes later or from the leader, and whether each is dropped."""
         self.orphaned_dead_letters = 0
         """The number of dead letters still in flight from earlier leader terms of this node."""
 
@@ -396,8 +396,10 @@ class QueueActorState:
 
     def record_left_to_leader(self, sequences: Iterable[int], *, are_dropped: bool) -> None:
         """Let the next publish free these messages' deduplication keys."""
-        self.left_to_leader = self.left_to_leader or deque(maxlen=RECENT_SEQUENCES_MAX)
-        self.left_to_leader += ((sequence, are_dropped) for sequence in sequences)
+        ended = self.left_to_leader = self.left_to_leader or deque()
+        for _ in range(len(ended) - RECENT_SEQUENCES_MAX):  # A large transaction needs all its own.
+            ended.popleft()
+        ended += ((sequence, are_dropped) for sequence in sequences)
 
     def record_rejected(self, sequences: Iterable[int]) -> None:
         """Remember rejected messages for the next leader."""

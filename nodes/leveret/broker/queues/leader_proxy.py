@@ -135,6 +135,7 @@ class LeaderProxy:
         self._pending_requests[number] = request
         if not isinstance(request, _WITHOUT_CONSUMER):
             consumer = request.consumer
+            consumer.has_keys = self._actor_state.features.deduplication is not None
             if isinstance(request, Attach):
                 self._attachments[consumer.number] = number
                 if consumer.reads_ahead and self._log.leader != self._node:

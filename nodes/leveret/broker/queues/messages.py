@@ -151,6 +151,7 @@ class LocalConsumer:
         "durability",
         "exclusive",
         "get_unacked_sequences",
+        "has_keys",
         "is_silent",
         "is_subscribed",
         "no_ack",
@@ -195,6 +196,8 @@ class LocalConsumer:
         self.is_subscribed = tag is not None
         """Whether the consumer gets new deliveries. A cancelled one only holds unacknowledged
         messages."""
+        self.has_keys = False
+        """Whether its queue drops duplicates by a header. The queue sets this."""
         self.is_silent = False
         """Whether its client has stopped sending keep-alives."""
         self.durability = Durability.SYNCED
@@ -436,6 +439,16 @@ class Settle(msgspec.Struct):
     sequences: Sequence[int]
     is_urgent: bool = True
     is_automatic: bool = False
+
+
+class EndKeys(msgspec.Struct):
+    """Says that a client has ended these messages, although their removal may come much later.
+
+    The client's next publishes can then use their deduplication keys.
+    """
+
+    sequences: Sequence[int]
+    are_dropped: bool
 
 
 class ConfirmedSettle(msgspec.Struct):

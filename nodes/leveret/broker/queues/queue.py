@@ -52,6 +52,7 @@ from .messages import (
     CommandsApplied,
     ConfirmedSettle,
     Detach,
+    EndKeys,
     Get,
     GetCounts,
     LeaderTimerFired,
@@ -87,6 +88,7 @@ QueueMessage = (
     | Detach
     | Settle
     | ConfirmedSettle
+    | EndKeys
     | protocol.FromChannel
     | Get
     | GetCounts
@@ -352,6 +354,8 @@ class QueueActor(Actor[QueueMessage]):
                     self._send_to_leader(
                         protocol.Suspend(message.consumer.number, session.has_short_grace)
                     )
+            case EndKeys(sequences, are_dropped):
+                self._actor_state.record_left_to_leader(sequences, are_dropped=are_dropped)
             case protocol.SessionReported():
                 if not self._is_released:
                     self._proxy.report_session(message)

@@ -42,7 +42,7 @@ from .settlements import Settlements
 from .topology import Topology
 from .transaction import Transaction
 from .window import ConfirmWindow, Declaration, DeclaringPublish, PendingPublish, unroutable_error
-from .wire import Wire
+from .wire import KEY_HEADER, Wire
 
 log = logging.getLogger("leveret.client")
 
@@ -334,6 +334,10 @@ class ChannelCore:
         self._wire.write(self.number, call.sent_method, payload)
         if isinstance(call.method, spec.TxCommit | spec.TxRollback):
             self.transaction.pending_commit = call
+        elif isinstance(call.method, spec.QueueDeclare) and (
+            isinstance(name := call.method.arguments.get(KEY_HEADER), str)
+        ):
+            self._wire.key_headers.add(name.encode(errors="surrogateescape"))
 
     def _must_wait_for_cancel(self, method: Method) -> bool:
         """Return whether a method must wait until a cancelled consumer's messages are requeued.
@@ -404,6 +408,8 @@ class ChannelCore:
                 pending.name_owner(self._wire)
         if len(pending.header) > self._wire.payload_max:
             raise headers_too_large(len(pending.header), self._wire.payload_max)
+        if self._wire.ack_flushes:
+            self._wire.write_acks_before(header)
         if declare is not None:
             assert isinstance(pending, DeclaringPublish)
             if pending.names_owner and isinstance(owner, Ownership):

@@ -16,6 +16,8 @@ from leveret.client.errors import ClientError, ConnectionLost
 
 from .keep_alives import KeepAlives
 
+KEY_HEADER: Final = "x-deduplication-header"
+"""The header with a deduplication key, and the queue argument that names another."""
 MESSAGE_SIZE_MAX: Final = 512 * 1024 * 1024
 """The largest body that the client accepts, in bytes. No RabbitMQ version allows more."""
 
@@ -51,7 +53,10 @@ class Wire:
         duplicates."""
         self.resent_header: str | None = None
         """The name of the header to set in messages that are resent after a reconnect, or None."""
-        self._flush_callbacks: dict[int, Callable[[], None]] = {}
+        self.ack_flushes: dict[int, Callable[[], None]] = {}
+        """For each channel with unsent acks, the function that writes them."""
+        self.key_headers = {KEY_HEADER.encode()}
+        """The headers that are known to hold a deduplication key."""
         self._is_writer_woken = False
 
     def start_protocol(self, delivery_type: type[Delivery]) -> None:
@@ -66,7 +71,7 @@ class Wire:
         """Discard the unsent output after the connection was lost."""
         self.output = []
         self.output_bytes = 0
-        self._flush_callbacks.clear()
+        self.ack_flushes.clear()
 
     def fail_on_protocol_error(self, reason: str) -> None:
         """Mark the transport as failed, because the broker sent something unexpected."""
@@ -96,19 +101,28 @@ class Wire:
 
     def flush_later(self, channel: int, flush: Callable[[], None]) -> None:
         """Register a channel's `flush`, to be called just before the next socket write."""
-        self._flush_callbacks[channel] = flush
+        self.ack_flushes[channel] = flush
         if not self._is_writer_woken:
             self._is_writer_woken = True
             self.wake()
 
+    def write_acks_before(self, header: bytes) -> None:
+        """Keep a message with a deduplication key from overtaking the ack that frees this key."""
+        for name in self.key_headers:
+            if name in header:
+                self._write_acks()
+
+    def _write_acks(self) -> None:
+        unflushed = self.ack_flushes
+        self.ack_flushes = {}
+        for flush in unflushed.values():
+            flush()
+
     def take_output(self) -> bytes:
         """Remove and return all buffered output, which may be empty."""
         self._is_writer_woken = False
-        if self._flush_callbacks:
-            unflushed = self._flush_callbacks
-            self._flush_callbacks = {}
-            for flush in unflushed.values():
-                flush()
+        if self.ack_flushes:
+            self._write_acks()
         out = self.output
         if not out:
             return b""

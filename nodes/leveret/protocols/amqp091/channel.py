@@ -465,6 +465,8 @@ class Amqp091Channel(Channel):
         Nothing is settled before all publishes are stored. So a client that forwards messages in
         transactions loses none: if a publish is refused, the original is delivered again.
         """
+        if self.transaction.settlements:
+            await self._await_steps(self.ack_handler.end_keys())
         await self._await_steps(await self.publish_handler.prepare_commit())
         await self.publish_handler.wait_stored()
         await self._await_steps(self.ack_handler.commit())
