@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 import trio
@@ -59,3 +61,19 @@ async def test_the_clients_take_the_address_of_the_page(path: str) -> None:
         failed = await trio.to_thread.run_sync(FailedCalls, url)
 
     assert ("guest", 0) == (json.loads(me)["name"], failed.count)
+
+
+async def test_a_connection_outlasts_a_redirect() -> None:
+    def get_twice(port: int) -> list[int]:
+        statuses = []
+        with closing(HTTPConnection("127.0.0.1", port)) as connection:
+            for path in "/", "/tools/mq/":
+                connection.request("GET", path)
+                response = connection.getresponse()
+                response.read()
+                statuses.append(response.status)
+        return statuses
+
+    async with broker(settings=PREFIXED) as here:
+        port = port_of(here.management_urls[0])
+        assert [302, 200] == await trio.to_thread.run_sync(get_twice, port)

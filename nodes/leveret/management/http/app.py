@@ -135,7 +135,7 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
     # Compression comes after the router, so that the event stream can compare uncompressed
     # responses.
     app = GZipMiddleware(_with_error_handling(router), compresslevel=GZIP_LEVEL)
-    return with_path_prefix(app, context.config.management.path_prefix)
+    return with_path_prefix(app, context.config.management.path_prefix, _with_error_handling)
 
 
 def make_websocket_app(context: NodeContext, section: str) -> ASGIApp:

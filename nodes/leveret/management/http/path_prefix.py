@@ -5,6 +5,7 @@ The page uses only relative URLs, so no other code sees the prefix in a request.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from starlette.responses import RedirectResponse
@@ -13,11 +14,13 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 _PAGE_PATHS: Final = (b"/", b"/index.html")
 
 
-def with_path_prefix(app: ASGIApp, prefix: str) -> ASGIApp:
+def with_path_prefix(app: ASGIApp, prefix: str, wrap: Callable[[ASGIApp], ASGIApp]) -> ASGIApp:
     """Wrap `app` so that it also answers below `prefix`, and shows the page only there.
 
     The paths without the prefix stay, because probes, Prometheus and WebSocket clients reach a node
     directly, and don't know its settings.
+
+    wrap: adds to a redirect what every response needs, such as reading the request to its end.
     """
     if not prefix:
         return app
@@ -31,7 +34,7 @@ def with_path_prefix(app: ASGIApp, prefix: str) -> ASGIApp:
         elif scope["type"] == "http" and path in {raw_prefix, *_PAGE_PATHS}:
             # An absolute path would loop behind a proxy that removes the prefix.
             folder = prefix.rpartition("/")[2] if path == raw_prefix else prefix[1:]
-            await RedirectResponse(f"{folder}/", 302)(scope, receive, send)
+            await wrap(RedirectResponse(f"{folder}/", 302))(scope, receive, send)
         else:
             await app(scope, receive, send)
 
