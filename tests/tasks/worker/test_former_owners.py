@@ -1,5 +1,7 @@
 """A worker whose task was taken over changes nothing, and the task is never lost."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 import trio
 
@@ -285,7 +287,13 @@ async def test_a_crash_report_ends_the_grace(shop, is_cut_short, monkeypatch):
         assert ["first", "second"] == runs
 
 
-async def test_a_late_worker_delivers_its_result_if_its_message_was_purged(shop, leveret_drops):
+@pytest.mark.parametrize("is_ended", [False, True])
+async def test_a_late_worker_delivers_its_result_if_its_message_was_purged(
+    shop, leveret_drops, monkeypatch, is_ended
+):
+    """The result counts unless a node has ended the call first."""
+    if not is_ended:
+        monkeypatch.setattr("leveret.jobs.trash.emptier.end_calls", AsyncMock())
     leveret_drops.expect("purged", "celery")
     await trio.sleep(5)
     async with shop.app.open(), shop.worker("first"):
@@ -298,4 +306,6 @@ async def test_a_late_worker_delivers_its_result_if_its_message_was_purged(shop,
         await shop.mend("first")
         await shop.end("first")
 
-        assert ["SUCCESS"] == await shop.stored_states(result.id)
+        state = "REVOKED" if is_ended else "SUCCESS"
+        stored = await shop.stored_states(result.id)
+        assert (state, state, "SUCCESS") == (result.state, stored[0], stored[-1])

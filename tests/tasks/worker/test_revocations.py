@@ -273,8 +273,8 @@ async def test_revoked_calls_keep_their_name(app, erase, autojump_clock):
         await trio.sleep(10)
         page = await here.api.get("/api/tasks/%2F", state="REVOKED")
 
-    assert [("erase", 2)] == [(total["name"], total["revoked"]) for total in page["totals"]]
-    assert ["erase", "erase"] == [task["name"] for task in page["tasks"]]
+    assert [("erase", 3)] == [(total["name"], total["revoked"]) for total in page["totals"]]
+    assert 3 * ["erase"] == [task["name"] for task in page["tasks"]]
 
 
 async def test_a_revocation_goes_with_its_call(app, erase, leveret_broker, pass_days):
@@ -351,7 +351,7 @@ async def test_a_later_task_counts_from_the_time_of_its_call(
         """Only the version 7 UUID of its root has the time."""
         digits = f"{int(clock.now().timestamp() * 1000):012x}"
         root_id = f"{digits[:8]}-{digits[8:]}-7000-8000-000000000000"
-        with patch.object(call_planner, "note_call_time"):
+        with patch.object(call_planner, "note_call_time", return_value=None):
             await (first | marked()).set(root_id=root_id).send()
 
     async def send_lazy_chord():
@@ -378,7 +378,9 @@ async def test_a_later_task_counts_from_the_time_of_its_call(
     async with worker(app, leveret_broker.url):
         await trio.sleep(10)
 
-    assert (["first"] if is_revoked else ["first", "last"]) == ran[:2]
+    is_whole_job = mark == "ID" and way in {"lazy chord", "stored chain"}
+    unrevoked = [] if is_whole_job else ["first"]
+    assert (unrevoked if is_revoked else ["first", "last"]) == ran[:2]
 
 
 async def test_many_revocations_cost_a_starting_worker_and_other_calls_little(
