@@ -23,6 +23,13 @@ from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.replicated.labels import LabelMaker, Span, add_span, span_index
+from leveret.extensions.parts import (
+    OWN_HEADERS_HEADER,
+    PART_COUNT_HEADER,
+    PART_NUMBER_HEADER,
+    PART_OF_HEADER,
+    PARTS_HEADER,
+)
 
 from .destination import Destination
 from .expressions import Expression
@@ -36,7 +43,6 @@ from .messages import (
     is_msgpack,
 )
 from .processor import RETRY_DELAY_S, ProcessorActor
-from .transforms import PART_COUNT_HEADER, PART_NUMBER_HEADER, PART_OF_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,8 +59,6 @@ WAITING_BYTES_MAX: Final = 64 << 20
 """The maximum total size of the parts that are waiting to be joined."""
 NUMBER_DIGITS_MAX: Final = 18
 """Longer part numbers are compared as text."""
-PARTS_HEADER: Final = "x-parts"
-"""The header with the number of parts in a joined message."""
 INCOMPLETE_HEADER: Final = "x-incomplete"
 """The header that explains why a message was joined before all parts had arrived."""
 
@@ -440,7 +444,7 @@ class AggregateActor(ProcessorActor):
         definition = self._definition
         properties = parts[0].properties.copy()
         headers = dict(properties.headers or {})
-        for name in (PART_NUMBER_HEADER, PART_COUNT_HEADER, PART_OF_HEADER):
+        for name in (PART_NUMBER_HEADER, PART_COUNT_HEADER, PART_OF_HEADER, OWN_HEADERS_HEADER):
             headers.pop(name, None)
         headers[PARTS_HEADER] = Long(len(parts))
         if group.incomplete_reason:

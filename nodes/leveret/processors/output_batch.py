@@ -12,7 +12,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from leveret.broker.publishing.publisher_sequence import PublisherSequence
+from leveret.broker.publishing.publisher_sequence import PROCESSOR_PREFIX, PublisherSequence
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -81,9 +81,8 @@ class OutputBatch:
             self._base_sequence = index_in_block * SEQUENCE_NUMBERS_PER_MESSAGE
         kind = "" if len(output_messages) <= 1 else "s"
         label = label or min(source_messages, key=attrgetter("sequence")).label
-        publisher_id: str | None = (
-            f"processor {context.definition_hash} {context.source_uid} {label}{block}{kind}"
-        )
+        processor = f"{PROCESSOR_PREFIX} {context.definition_hash} {context.source_uid}"
+        publisher_id: str | None = f"{processor} {label}{block}{kind}"
         if len(output_messages) > 1 and context.routes_per_message(output_messages[0].exchange):
             # Don't deduplicate: each queue gets only some of the messages, and can't track so many
             # gaps in the sequence numbers.

@@ -12,6 +12,13 @@ from leveret.amqp.content_header import with_body_size, with_table_entry
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.fields import Long, encode_shortstr, encode_value
 from leveret.amqp.properties import Properties
+from leveret.extensions.parts import (
+    OWN_HEADERS_HEADER,
+    PART_COUNT_HEADER,
+    PART_NUMBER_HEADER,
+    PART_OF_HEADER,
+    PARTS_HEADER,
+)
 
 from .definition import SplitDefinition, TransformDefinition
 from .destination import Destination
@@ -32,12 +39,6 @@ PARTS_MAX: Final = 100_000
 """The maximum number of parts that one message may be split into."""
 PARTS_BYTES_MAX: Final = 64 << 20
 """The maximum total size of the parts of one message, including each part's copy of the headers."""
-
-PART_NUMBER_HEADER: Final = "x-part-number"
-"""The header with a part's number, counted from 1."""
-PART_COUNT_HEADER: Final = "x-part-count"
-PART_OF_HEADER: Final = "x-part-of"
-"""The header with the ID of the message that was split."""
 
 _ENCODED_PART_NUMBER_NAME: Final = encode_shortstr(PART_NUMBER_HEADER)
 _END_OF_LINE: Final = re.compile("\r\n|\n|\r")
@@ -86,6 +87,10 @@ class Transformer:
                     "with the new headers"
                 )
             table = {**(properties.headers or {}), **changes}
+            if table.get(PART_OF_HEADER) is not None or table.get(PARTS_HEADER) is not None:
+                own = table.get(OWN_HEADERS_HEADER)
+                earlier = own if isinstance(own, list) else []
+                table[OWN_HEADERS_HEADER] = sorted({*map(str, earlier), *changes})
             properties.headers = {name: one for name, one in table.items() if one is not None}
         return [self._destination.build_message(input_message, properties, body)]
 
@@ -116,6 +121,7 @@ class Splitter:
             )
         headers = dict(properties.headers or {})
         headers.pop(PART_NUMBER_HEADER, None)
+        headers.pop(OWN_HEADERS_HEADER, None)
         properties.headers = {
             **headers,
             PART_OF_HEADER: input_message.id,

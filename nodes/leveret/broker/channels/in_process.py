@@ -30,7 +30,12 @@ from leveret.broker.clients.permissions import ClientPermissions, PermissionPend
 from leveret.broker.clients.services import BrokerServices
 from leveret.broker.clients.session import Session
 from leveret.broker.outside_users import Subject, name_of
-from leveret.broker.publishing.batch import BatchReturned, ChannelIdentity, PublishBatch
+from leveret.broker.publishing.batch import (
+    BatchReturned,
+    ChannelIdentity,
+    PublishBatch,
+    RepeatedBatch,
+)
 from leveret.broker.publishing.budget import InFlightBudget
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.leases import DeliveryLease
@@ -209,7 +214,7 @@ class InProcessChannel(Actor[object]):
         cc_keys: tuple[str, ...] = (),
         is_traced: bool = False,
         is_forwarded: bool = False,
-        kind: type[PublishBatch] = PublishBatch,
+        is_repeat: bool = False,
     ) -> None:
         """Publish one or more messages in their stored form, as one batch.
 
@@ -219,9 +224,11 @@ class InProcessChannel(Actor[object]):
         cc_keys: further routing keys.
         is_traced: trace the messages even if their queues don't ask for it.
         is_forwarded: the caller keeps refused messages, and repeats them.
+        is_repeat: no queue may drop the messages for their deduplication keys.
         """
         result = PublishResult(len(records))
         vhost = self.session.vhost
+        kind = RepeatedBatch if is_repeat else PublishBatch
         batch = kind(
             connection=self.ref,
             channel=_NODE_CHANNEL,
@@ -255,7 +262,7 @@ class InProcessChannel(Actor[object]):
         *,
         sequence: PublisherSequence | None = None,
         cc_keys: tuple[str, ...] = (),
-        kind: type[PublishBatch] = PublishBatch,
+        is_repeat: bool = False,
     ) -> bool:
         """Like `publish_as_node`, but to a queue. Wait, and return whether all were stored."""
         results: list[PublishResult] = []
@@ -266,7 +273,7 @@ class InProcessChannel(Actor[object]):
             done.set()
 
         self.publish_as_node(
-            "", queue, records, on_result, sequence=sequence, cc_keys=cc_keys, kind=kind
+            "", queue, records, on_result, sequence=sequence, cc_keys=cc_keys, is_repeat=is_repeat
         )
         await done.wait()
         return results[0].is_stored

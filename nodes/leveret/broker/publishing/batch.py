@@ -404,7 +404,7 @@ class PublishBatch:
 
 
 class RepeatedBatch(PublishBatch):
-    """Messages that an operator puts back into a queue."""
+    """Messages that an operator puts back into a queue, or that have failed in a processor."""
 
     __slots__ = ()
     is_repeat = True

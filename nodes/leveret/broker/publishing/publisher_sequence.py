@@ -17,6 +17,8 @@ from leveret.extensions.deduplication import (
     is_valid_start,
 )
 
+PROCESSOR_PREFIX: Final = "processor"
+"""The first word of a processor's publisher IDs. The third is its source queue's UID."""
 _PREFIX: Final = "publisher="
 _OUT_OF_BAND_PATTERN: Final = re.compile(r"publisher=(?P<id>\S+) after=(?P<after>[0-9]{1,19})")
 
@@ -28,6 +30,10 @@ class PublisherSequence(NamedTuple):
     last_sequence: int
     """The last sequence number used before this channel. The channel's messages continue from
     it."""
+
+    def is_processor_of(self, uid: int) -> bool:
+        """Return whether the publisher is a processor that consumes from this queue."""
+        return self.publisher.split(" ")[:3:2] == [PROCESSOR_PREFIX, str(uid)]
 
 
 def parse_publisher_sequence(out_of_band: str) -> PublisherSequence | None:

@@ -13,6 +13,12 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Timestamp, decode_value
 from leveret.broker.routing.delays import DURATION_MAX_MS
+from leveret.extensions.parts import (
+    OWN_HEADERS_HEADER,
+    PART_NUMBER_HEADER,
+    PART_OF_HEADER,
+    PARTS_HEADER,
+)
 
 from . import protocol
 from .dead_letters import DeadLetterCopy
@@ -38,8 +44,11 @@ def read_keys(
     """Return the key of each message that arrives at queue `uid`, or None if it has none."""
     keys = []
     for batch in batches:
-        is_repeat = batch.is_repeat or (
-            isinstance(batch, DeadLetterCopy) and batch.is_returning_to(uid)
+        numbering = batch.publisher_sequence
+        is_repeat = (
+            batch.is_repeat
+            or (isinstance(batch, DeadLetterCopy) and batch.is_returning_to(uid))
+            or (numbering is not None and numbering.is_processor_of(uid))
         )
         for record in batch.records:
             try:
@@ -58,6 +67,12 @@ def _read_key(header: bytes, features: QueueFeatures, *, is_repeat: bool) -> Mes
         return None
     if isinstance(value, int) and not isinstance(value, bool | Timestamp):
         encoded = b"#%d" % value  # Clients choose different integer types.
+    if b"x-part" in header and not _is_own_header(header, settings.header):
+        # The value may be inherited, and then it names another message than this one.
+        if find_header(header, PARTS_HEADER.encode()):
+            return None
+        encoded += find_header(header, PART_OF_HEADER.encode())
+        encoded += find_header(header, PART_NUMBER_HEADER.encode())
     ttl_ms = _read_count(header, _TTL_HEADER)
     ttl_ms = settings.ttl_ms if ttl_ms is None else min(ttl_ms, DURATION_MAX_MS)
     is_repeat = is_repeat or any(
@@ -66,6 +81,13 @@ def _read_key(header: bytes, features: QueueFeatures, *, is_repeat: bool) -> Mes
     if is_repeat and ttl_ms is not None:
         return None  # The key's time runs from the first message.
     return MessageKey(blake2b(encoded, digest_size=DIGEST_BYTES).digest(), ttl_ms, is_repeat)
+
+
+def _is_own_header(header: bytes, name: bytes) -> bool:
+    """Return whether a transform has set a header after the message was split or combined."""
+    encoded = find_header(header, OWN_HEADERS_HEADER.encode())
+    names = decode_value(encoded) if encoded else None
+    return isinstance(names, list) and name.decode("utf-8", "surrogateescape") in names
 
 
 def _read_count(header: bytes, name: bytes) -> int | None:

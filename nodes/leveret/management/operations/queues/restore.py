@@ -7,7 +7,6 @@ from pathlib import Path
 import msgspec
 
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
-from leveret.broker.publishing.batch import RepeatedBatch
 from leveret.catalog.commands import DeclareQueue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
@@ -52,7 +51,7 @@ async def restore_messages(
         )
         await change_catalog(context, declare)
     async with run_channel(InProcessChannel(context.services, vhost, "restore_queue")) as channel:
-        if not await channel.store_as_node(queue, records, kind=RepeatedBatch):
+        if not await channel.store_as_node(queue, records, is_repeat=True):
             raise OperationError(
                 "refused",
                 f'queue "{queue}" refused some messages, because it is full or not available',
