@@ -63,6 +63,11 @@ class Client:
         self.payload = b""
         """Behind the last performative."""
 
+    @property
+    def has_unread(self) -> bool:
+        """Whether more came together with what was heard last."""
+        return bool(self._data)
+
     async def write(self, octets: bytes) -> None:
         while octets:
             octets = octets[await self._stream.send(octets) :]

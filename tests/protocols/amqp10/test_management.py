@@ -79,6 +79,16 @@ async def test_a_client_that_deletes_a_queue_has_time_to_close_its_sender(
     assert 404 == (await ask("GET", "/queues/q"))[0]
 
 
+async def test_a_receiver_is_detached_after_the_response_to_the_deletion(ask: Manager) -> None:
+    await ask("PUT", "/queues/q", {"arguments": {"x-queue-type": "quorum"}})
+    await ask.client.receive_from("/queues/q", 2)
+    await trio.sleep(1)
+
+    assert (200, {"message_count": 0}) == await ask("DELETE", "/queues/q")
+
+    assert "amqp:resource-deleted" == (await ask.client.expect(Detach)).error.condition
+
+
 async def test_bindings_are_made_found_and_deleted_at_their_location(ask: Manager) -> None:
     assert (204, None) == await ask("PUT", "/exchanges/x", {"type": "headers"})
     await ask("PUT", "/queues/q", {})

@@ -44,6 +44,22 @@ async def test_consumers_learn_which_of_them_is_active(size: int) -> None:
         assert await is_active(second) is True
 
 
+@pytest.mark.parametrize("node", [1, 2, 3])
+async def test_a_consumer_needs_no_credit_to_learn_that_it_is_active(node: int) -> None:
+    async with cluster(3) as nodes:
+        await declare(nodes, QUORUM | {"x-single-active-consumer": True}, count=0)
+        first = await join(nodes, node)
+        second = await join(nodes, node)
+        await first.receive_from("/queues/q")
+        assert first.has_unread, "RabbitMQ's Python client stops reading after the `attach`"
+        assert await is_active(first) is True
+        await second.receive_from("/queues/q")
+
+        first.reset()
+
+        assert await is_active(second) is True
+
+
 @pytest.mark.parametrize("single_active", [False, True])
 async def test_a_link_goes_on_once_it_has_settled_what_timed_out(*, single_active: bool) -> None:
     async with cluster(1) as nodes:

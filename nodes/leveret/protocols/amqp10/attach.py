@@ -10,7 +10,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.operations import bindings, consumers, names, queues, requests
 from leveret.broker.channels.operations.exchanges import ensure_exchange_exists
 from leveret.broker.direct_reply_to import REPLY_PREFIX
-from leveret.broker.queues.messages import QueueFailed
+from leveret.broker.queues.messages import GetCounts, QueueFailed
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.catalog import ChangeRefused
 
@@ -134,6 +134,11 @@ async def attach_outgoing(channel: ChannelState, link: OutgoingLink, attach: Att
         channel, link.queue, link.tag, no_ack=no_ack, arguments=arguments, selector=selector
     )
     link.queue_uid = queue.uid
+    if link.is_quorum and link.has_single_active:
+        # The count comes after the queue has chosen its active consumer. RabbitMQ's Python client
+        # sees that choice in time only if it arrives together with the reply to `attach`.
+        with suppress(AmqpError, QueueFailed):
+            await requests.request_unless_deleted(channel, queue, GetCounts())
 
 
 async def _create_dynamic_node(channel: ChannelState, link: OutgoingLink, source: Source) -> None:

@@ -99,8 +99,8 @@ FIRST_DELIVERY_DELAY_S: Final = 0.02
 `attach`, the Qpid Proton client would call the application's handler before returning the
 receiver object."""
 DELETION_NOTICE_DELAY_S: Final = 0.25
-"""The delay before a sender is detached because its queue was deleted. RabbitMQ's `detach` also
-follows the response to the deletion, so clients delete a queue and then close their senders. If the
+"""The delay before a link is detached because its queue was deleted. RabbitMQ's `detach` also
+follows the response to the deletion, so clients delete a queue and then close their links. If the
 `detach` came first, Qpid Proton would raise an error in one of these calls."""
 LINK_MEMORY_FACTOR: Final = 4
 """The memory limit for a connection's links, as a multiple of `limits.in_flight_bytes`. It is
@@ -115,10 +115,10 @@ class _LinkReady:
         self.link = link
 
 
-class _TargetDeleted(NamedTuple):
-    """An actor message saying that the queue of a sender was deleted."""
+class _QueueDeleted(NamedTuple):
+    """An actor message saying that the queue of a link was deleted."""
 
-    link: IncomingLink
+    link: Link
     failure: Amqp10Error
 
 
@@ -181,7 +181,7 @@ class Amqp10Connection(OneChannelConnection[None]):
                     self.channel.delivery_handler.start_deliveries(
                         message.link.tag, via_mailbox=True
                     )
-            case _TargetDeleted():
+            case _QueueDeleted():
                 # The running work may be the deletion. The delay starts after its response.
                 later = message if self._is_work_running else _LinkFailed(*message)
                 self.services.timers.send_after(DELETION_NOTICE_DELAY_S, self.ref, later)
@@ -478,7 +478,7 @@ class Amqp10Connection(OneChannelConnection[None]):
             incoming = session.links[attach.handle] = IncomingLink(
                 session, attach.handle, attach.name
             )
-            incoming.fail = lambda failure: tell(self.ref, _TargetDeleted(incoming, failure))
+            incoming.fail = lambda failure: tell(self.ref, _QueueDeleted(incoming, failure))
             self.run_in_background(self._attach_incoming(incoming, attach), refuse)
 
     async def _attach_incoming(self, link: IncomingLink, attach: Attach) -> WorkCallback:
@@ -533,6 +533,10 @@ class Amqp10Connection(OneChannelConnection[None]):
             ),
         )
         entry = self.channel.consumers.get(link.tag)
+        if entry is not None and link.is_quorum:
+            entry.consumer.reports_activation = True
+            if entry.consumer.activation_stamp:  # Other links hear it after their first credit.
+                self._outgoing.report_activation(link, entry.consumer)
         if attach.unsettled and entry is not None and not link.is_stream:
             apply_resumed_outcomes(self, entry, attach.unsettled)
         if link.reply_consumer is None:
@@ -604,7 +608,8 @@ class Amqp10Connection(OneChannelConnection[None]):
         """Detach a link because its queue was deleted."""
         link = self._outgoing_links.get(tag)
         if link is not None:
-            self.detach(link, Amqp10Error(RESOURCE_DELETED, f"queue '{link.queue}' is deleted"))
+            failure = Amqp10Error(RESOURCE_DELETED, f"queue '{link.queue}' is deleted")
+            tell(self.ref, _QueueDeleted(link, failure))
 
     def record_deliveries(self, message: Deliver, count: int, size_bytes: int) -> None:
         """Record deliveries for the next flush, or later if they are waiting for credit."""

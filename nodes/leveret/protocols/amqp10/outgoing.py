@@ -66,13 +66,10 @@ class OutgoingHandler:
                 return  # The drain in progress would discard this new credit, too.
         link.update_credit(flow.delivery_count, flow.link_credit or 0)
         link.is_drain_deferred = False
-        is_first = link.is_quorum and link.is_active is None
-        # The count comes after the queue has chosen its single active consumer.
-        needs_count = flow.drain or flow.echo or (is_first and link.has_single_active)
-        if needs_count and not link.is_counting_available:
+        if (flow.drain or flow.echo) and not link.is_counting_available:
             self._start_counting_available(link, is_drain=bool(flow.drain))
+        is_first = link.is_quorum and link.is_active is None
         if is_first and (entry := self._host.channel.consumers.get(link.tag)):
-            entry.consumer.reports_activation = True
             self.report_activation(link, entry.consumer)
 
     def report_activation(self, link: OutgoingLink, consumer: LocalConsumer) -> None:

@@ -375,7 +375,7 @@ class OutgoingLink(Link):
         self.is_quorum = False
         self.has_single_active = False
         self.is_active: bool | None = None
-        """The value of `rabbitmq:active`. None unless a quorum queue's link has had a `flow`."""
+        """The value of `rabbitmq:active`. None until a quorum queue's link is first told."""
         self.timed_out_tags: set[int] = set()
         """The deliveries that the client must settle before it gets new ones."""
         self.is_counting_available = False
