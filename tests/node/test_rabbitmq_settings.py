@@ -48,6 +48,8 @@ def shown(config, name):
             "management.listen",
             "[::1]:15672, 127.0.0.1:8080",
         ),
+        ("default_queue_type = quorum", "node.default_queue_type", "quorum"),
+        ("default_queue_type = rabbit_quorum_queue", "node.default_queue_type", "quorum"),
         ("channel_max = 0", "amqp.channel_max", "65535"),
         ("max_channels_per_connection = 128", "amqp.channel_max", "128"),
         ("max_connections = 5000", "limits.connections", "5000"),

@@ -11,6 +11,7 @@ from typing import Final
 
 from leveret.amqp import errors
 from leveret.amqp.fields import Long, TypedInt, Value, decode_table
+from leveret.amqp.system_queues import SYSTEM_ARGUMENT
 from leveret.catalog.delay_queues import DELAYED_MESSAGE
 
 from . import stream_arguments
@@ -155,20 +156,23 @@ def check_exchange_name(arguments: Mapping[str, object], key: str, where: str) -
 
 def with_default_queue_type(
     arguments: Mapping[str, Value],
-    default: str,
+    vhost_default: str,
+    node_default: str,
     *,
     durable: bool,
     exclusive: bool,
     auto_delete: bool,
     current: Mapping[str, object] | None,
 ) -> Mapping[str, Value]:
-    """Add the virtual host's default queue type to the arguments of a queue.declare.
+    """Add the default queue type to the arguments of a declaration.
 
-    default: the virtual host's default queue type, or "".
+    vhost_default: the virtual host's default queue type, or "".
+    node_default: the setting `node.default_queue_type`. It doesn't apply to system queues.
     current: the arguments of the existing queue with that name, if any. An existing queue keeps its
         type, even if the default has changed since it was created.
     """
-    if not default or "x-queue-type" in arguments:
+    default = vhost_default or ("none" if SYSTEM_ARGUMENT in arguments else node_default)
+    if default == "none" or "x-queue-type" in arguments:
         return arguments
     if current is not None:
         current_type = current.get("x-queue-type")

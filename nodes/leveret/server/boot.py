@@ -633,6 +633,7 @@ def _build_services(
         durability=None if is_synced_by_default else config.storage.durability,
         negates_delay=config.amqp.negate_delay,
         stamps=stamps,
+        default_queue_type=config.node.default_queue_type,
         default_delivery_limit=config.limits.default_delivery_limit,
         trace_bytes=config.tracing.memory_bytes,
         spans=SpanCollector(environment.secure_random_bytes) if config.tracing.otlp_url else None,

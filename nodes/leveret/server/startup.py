@@ -150,7 +150,7 @@ async def register_node(
             if not is_import_planned:
                 pending = _plan_import(config.node, catalog, pending, digest.hexdigest())
                 is_import_planned = True
-            await _import_definitions(catalog, pending)
+            await _import_definitions(config.node, catalog, pending, definitions.untyped_queues())
         except CatalogTimeout:
             log.warning("this node is waiting for a majority of the cluster's nodes")
         except ChangeRefused:
@@ -341,7 +341,12 @@ def _commands_for(
     return deque(without_replaced_policies(pending))
 
 
-async def _import_definitions(catalog: Catalog, pending: deque[PendingDefinition]) -> None:
+async def _import_definitions(
+    node: NodeSection,
+    catalog: Catalog,
+    pending: deque[PendingDefinition],
+    untyped_queues: Collection[tuple[str, str]],
+) -> None:
     """Apply the definitions to the catalog, removing each finished batch from `pending`.
 
     Raises:
@@ -355,7 +360,9 @@ async def _import_definitions(catalog: Catalog, pending: deque[PendingDefinition
             for title, command in batch
             if not already_exists(catalog.model, command)
         ]
-        missing, problems = split_importable(catalog.model, missing)
+        missing, problems = split_importable(
+            catalog.model, missing, untyped_queues, node.default_queue_type
+        )
         refusals += [f"{title}: {problem}" for title, problem in problems]
         replies = await submit_all(
             catalog, [command for _, command in missing], WAIT_LOG_INTERVAL_S

@@ -232,3 +232,19 @@ async def test_a_program_may_redeclare_a_queue_without_the_limit_that_a_move_has
         await (await take(channel)).nack()
 
         assert await channel.get("q") is None
+
+
+async def test_a_leaders_crash_counts_against_no_message() -> None:
+    async with cluster(1) as nodes:
+        async with connect(nodes.url) as client, client.channel() as channel:
+            await channel.declare_queue("q", arguments=QUORUM | {"x-acquired-limit": 0})
+            await channel.publish(b"held", "q")
+            await channel.publish(b"never delivered", "q")
+            await take(channel)
+            await nodes.kill(1)
+        await nodes.start(1)
+        async with connect(nodes.url) as client, client.channel() as channel:
+            held, other = await take(channel), await take(channel)
+
+            assert held.redelivered
+            assert (None, None) == counts(held) == counts(other)

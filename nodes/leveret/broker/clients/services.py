@@ -89,6 +89,7 @@ class BrokerServices:
         "consumer_timeout_ms",
         "counters",
         "default_delivery_limit",
+        "default_queue_type",
         "deletion_notices",
         "directory",
         "drops",
@@ -144,6 +145,7 @@ class BrokerServices:
         sync_barrier: SyncBarrier | None = None,
         durability: str | None = None,
         default_delivery_limit: int = -1,
+        default_queue_type: str = "none",
         negates_delay: bool = True,
         stamps: MessageStamps | None = None,
         trace_bytes: int = 0,
@@ -157,6 +159,7 @@ class BrokerServices:
         durability: the durability mode of queues for which no argument or policy sets one.
             None unless the user has chosen it.
         default_delivery_limit: likewise, the delivery limit of quorum queues. -1 means no limit.
+        default_queue_type: the default of virtual hosts that have none of their own.
         stamps: marks incoming messages, if given.
         trace_bytes: the memory limit for recorded message traces.
         spans: collects tracing spans, if given.
@@ -172,6 +175,7 @@ class BrokerServices:
         self.timers = timers
         self._durability = durability
         self.default_delivery_limit = default_delivery_limit
+        self.default_queue_type = default_queue_type
         self._negates_delay = negates_delay
         self.stamps = stamps
         self.clock_corrections = clock_corrections

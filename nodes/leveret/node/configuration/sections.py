@@ -229,6 +229,14 @@ class NodeSection:
         " `if_missing` keeps a value that the publisher has set.",
         choices=STAMP_MODES,
     )
+    default_queue_type: str = TEXT(
+        "none",
+        "This is the type of new durable queues without `x-queue-type`, unless their virtual host"
+        " has a default of its own. With `none`, they are classic, and an existing queue of another"
+        " type must be redeclared with that type. So to undo `quorum`, use `classic`. Use the same"
+        " value on all nodes.",
+        choices=("none", "classic", "quorum", "stream"),
+    )
     park_dead_letters: bool = BOOLEAN(
         False,
         "Like RabbitMQ, Leveret drops a dead letter that no queue accepts. If this setting is"

@@ -5,12 +5,18 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import trio
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from leveret.amqp.errors import AmqpError
-from leveret.broker.arguments import decode_arguments
+from leveret.amqp.fields import decode_table, encode_table
+from leveret.broker.arguments import (
+    check_queue_arguments,
+    decode_arguments,
+    with_default_queue_type,
+)
 from leveret.broker.foreign_arguments import check_supported
 from leveret.broker.format_checks import format_problem
+from leveret.broker.stream_arguments import with_offset_mark
 from leveret.catalog import CatalogTimeout
 from leveret.catalog.commands import (
     AddVirtualHost,
@@ -21,13 +27,14 @@ from leveret.catalog.commands import (
     DeclareQueue,
     Refusal,
     SetPolicy,
+    UpdateVirtualHost,
 )
 from leveret.catalog.model import Binding, Entity
 
 from .json_tables import arguments_as_json
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Container, Iterable, Sequence
 
     from leveret.catalog import Catalog
     from leveret.catalog.commands import Command
@@ -79,34 +86,58 @@ def already_exists(model: CatalogModel, command: AnyCommand) -> bool:
 
 
 def split_importable[T](
-    model: CatalogModel, missing: Iterable[tuple[T, AnyCommand]]
+    model: CatalogModel,
+    missing: Iterable[tuple[T, AnyCommand]],
+    untyped_queues: Container[tuple[str, str]],
+    node_queue_type: str,
 ) -> tuple[list[tuple[T, AnyCommand]], list[tuple[T, str]]]:
     """Return the commands to submit, and why each of the others is refused.
 
     missing: only what doesn't exist yet, so that a file which was imported once stays valid.
+    untyped_queues: these get the default type of their virtual host, or else `node_queue_type`.
     """
     importable = []
     refused = []
-    for label, command in missing:
-        if problem := format_problem(command, model.format) or _argument_problem(command):
+    new_defaults: dict[str, str] = {}  # These aren't in the model yet.
+    for label, given in missing:
+        command = given
+        try:
+            if isinstance(given, UpdateVirtualHost) and given.default_queue_type is not None:
+                new_defaults[given.name] = given.default_queue_type
+            elif isinstance(given, DeclareQueue) and (given.vhost, given.name) in untyped_queues:
+                vhost = model.vhost(given.vhost)
+                default = new_defaults.get(given.vhost, vhost.default_queue_type if vhost else "")
+                command = _with_default_type(given, default, node_queue_type)
+            if not (problem := format_problem(command, model.format)):
+                _check_supported(command)
+        except AmqpError as error:
+            problem = error.reply_text.partition(" - ")[2]
+        if problem:
             refused.append((label, problem))
         else:
             importable.append((label, command))
     return importable, refused
 
 
-def _argument_problem(command: AnyCommand) -> str | None:
-    try:
-        match command:
-            case DeclareExchange():
-                check_supported("exchange", command.name, decode_arguments(command.arguments), {})
-            case DeclareQueue():
-                check_supported("queue", command.name, decode_arguments(command.arguments), {})
-            case Bind():
-                check_supported("binding", command.source, decode_arguments(command.arguments), {})
-    except AmqpError as error:
-        return error.reply_text.partition(" - ")[2]
-    return None
+def _with_default_type(queue: DeclareQueue, vhost_default: str, node_default: str) -> DeclareQueue:
+    """Return the declaration with the default type, or raise `AmqpError` if that doesn't suit."""
+    given, _ = decode_table(queue.arguments, 0)
+    flags = {"durable": queue.durable, "exclusive": False, "auto_delete": queue.auto_delete}
+    table = with_default_queue_type(given, vhost_default, node_default, current=None, **flags)
+    if table is given or table["x-queue-type"] == "classic":
+        return queue
+    check_queue_arguments(table, name=queue.name, vhost=queue.vhost, **flags)
+    return replace(queue, arguments=encode_table(with_offset_mark(table)))
+
+
+def _check_supported(command: AnyCommand) -> None:
+    match command:
+        case DeclareExchange():
+            check_supported("exchange", command.name, decode_arguments(command.arguments), {})
+        case DeclareQueue():
+            check_supported("queue", command.name, decode_arguments(command.arguments), {})
+        case Bind():
+            check_supported("binding", command.source, decode_arguments(command.arguments), {})
 
 
 def without_replaced_policies[T](

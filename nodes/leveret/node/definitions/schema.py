@@ -309,12 +309,14 @@ class QueueDefinition(msgspec.Struct):
     durable: bool = True
     auto_delete: bool = False
     arguments: dict[str, Any] = {}
-    type: str = "classic"
+    type: str = ""
+    """The type that an export has recorded. Without one, the default queue type applies."""
 
     def __post_init__(self) -> None:
         # RabbitMQ 3.13 exports this type for the queues of a virtual host without a default type.
         if self.arguments.get("x-queue-type") == "undefined":
             del self.arguments["x-queue-type"]
+            self.type = self.type or "classic"
         if self.type == "undefined":
             self.type = "classic"
 
@@ -324,7 +326,7 @@ class QueueDefinition(msgspec.Struct):
 
     @property
     def effective_type(self) -> object:
-        return self.arguments.get("x-queue-type", self.type)
+        return self.arguments.get("x-queue-type", self.type or "classic")
 
     @property
     def is_supported(self) -> bool:
@@ -336,7 +338,7 @@ class QueueDefinition(msgspec.Struct):
 
     @property
     def is_type_ignored(self) -> bool:
-        return self.type != "classic" and "x-queue-type" not in self.arguments
+        return self.type not in {"", "classic"} and "x-queue-type" not in self.arguments
 
     def command(self, context: ImportContext) -> DeclareQueue:
         if not self.name:
@@ -437,6 +439,10 @@ class Definitions(msgspec.Struct, omit_defaults=True):
             DefinitionsError: a definition is invalid; the message names it.
         """
         return [definition_to_command(definition, context) for definition in self]
+
+    def untyped_queues(self) -> set[tuple[str, str]]:
+        """Return the virtual host and name of each queue without the field `type`."""
+        return {(queue.vhost, queue.name) for queue in self.queues if not queue.type}
 
     def without_system_queues(self) -> Definitions:
         """Remove the system queues, which stored exports may contain.

@@ -124,6 +124,7 @@ async def declare_queue(
     table = with_default_queue_type(
         {key: value for key, value in arguments.items() if key != NAME_PREFIX_ARGUMENT},
         "" if known is None else known.default_queue_type,
+        channel.services.default_queue_type,
         durable=durable,
         exclusive=exclusive,
         auto_delete=auto_delete,

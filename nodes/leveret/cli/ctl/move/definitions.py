@@ -191,7 +191,9 @@ def _entries(definitions: Mapping[str, Any]) -> list[Entry]:
 def _encode(entries: Iterable[Entry]) -> bytes:
     sections = defaultdict(list)
     for one in entries:
-        sections[one.section].append(one.fields)
+        # RabbitMQ 3 exports no type for a classic queue, which must not get the default type here.
+        implied = {"type": "classic"} if one.section == "queues" else {}
+        sections[one.section].append(implied | one.fields)
     return json.dumps(sections).encode()
 
 

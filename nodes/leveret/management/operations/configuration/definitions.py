@@ -131,7 +131,9 @@ async def import_definitions(context: NodeContext, definitions: Definitions) -> 
         if not already_exists(model, command)
     ]
     existing_count = len(commands) - len(pairs)
-    pairs, problems = split_importable(model, pairs)
+    pairs, problems = split_importable(
+        model, pairs, definitions.untyped_queues(), context.services.default_queue_type
+    )
     replies = await change_catalog_batch(context, [command for _, command in pairs])
     outcomes = [reply.outcome for reply in replies if not isinstance(reply, OperationError)]
     return ImportResult(

@@ -117,9 +117,11 @@ async def put_vhost(
     If you change one, the fields that you leave out keep their values.
     """
     known = (await read_catalog(call.context)).vhost(vhost)
-    # Without a default type, a virtual host shows "classic", and older brokers show "undefined".
+    # Without a default type, a virtual host shows the node's, and older brokers show "undefined".
     if default_queue_type == "undefined" or (
-        default_queue_type == "classic" and known is not None and not known.default_queue_type
+        default_queue_type == _node_queue_type(call) == "classic"
+        and known is not None
+        and not known.default_queue_type
     ):
         default_queue_type = ""
     metadata: dict[str, Any] = {
@@ -316,7 +318,7 @@ def _vhost_json(
     metadata = {
         "description": vhost.description,
         "tags": vhost.tags,
-        "default_queue_type": vhost.default_queue_type or "classic",
+        "default_queue_type": vhost.default_queue_type or _node_queue_type(call),
     }
     return {
         "cluster_state": {
@@ -332,6 +334,10 @@ def _vhost_json(
         "tracing": vhost.tracing,
         "protected_from_deletion": vhost.protected_from_deletion,
     }
+
+
+def _node_queue_type(call: ApiCall) -> str:
+    return call.context.services.default_queue_type.replace("none", "classic")
 
 
 def _check_queue_type(queue_type: str | None) -> None:

@@ -78,6 +78,9 @@ class _Converter:
             if key in self._source.entries:
                 mode = "overwrite" if self._source.take_flag(key) else "if_missing"
                 self._source.set(name, mode, key)
+        if queue_type := self._source.take("default_queue_type"):
+            queue_type = keys.QUEUE_TYPE_MODULES.get(queue_type, queue_type)
+            self._source.set("node.default_queue_type", queue_type, "default_queue_type")
         for key in ("log.file.level", "log.default.level", "log.console.level"):
             if level := self._source.take(key).lower():
                 self._source.set("logging.level", keys.LOG_LEVELS.get(level, level), key)

@@ -69,6 +69,10 @@ _STAMP_ADVICE: Final = "set node.timestamp_header or node.routing_node_header"
 
 LOG_LEVELS: Final = {"notice": "info", "critical": "error", "none": "error"}
 
+QUEUE_TYPE_MODULES: Final = {
+    f"rabbit_{name}_queue": name for name in ("classic", "quorum", "stream")
+}
+
 ZONE_TAG_KEY: Final = "quorum_queue.member_placement_tag"
 
 PROTOCOLS: Final = ("mqtt", "stomp", "web_mqtt", "web_stomp")
@@ -173,8 +177,6 @@ REASONS: Final = {
     " does NOT join a cluster; set node.join and node.token",
     r"node_tags\..*": "if a tag names this node's zone, set node.zone",
     r"cluster_name": "run `leveret ctl set_cluster_name`",
-    r"default_queue_type": "every durable queue is replicated anyway, but see `leveret ctl"
-    " update_vhost_metadata`",
     r"web_(mqtt|stomp)\.ws_path": "WebSocket clients connect to /ws",
     r"management\.cors\..*": "pages of other sites can't call the HTTP API",
     r"message_interceptors\.rabbit_msg_interceptor_(timestamp|routing_node)\b.*": _STAMP_ADVICE,
