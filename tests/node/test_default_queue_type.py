@@ -46,6 +46,16 @@ async def test_the_nodes_default_is_for_new_durable_queues_of_users():
         assert ["new"] == [name for name, kind in types(here).items() if kind != "classic"]
 
 
+async def test_a_system_queue_that_was_created_without_its_mark_can_be_redeclared():
+    async with (
+        managed(**QUORUM_NODE) as here,
+        connect(here.cluster.url) as client,
+        client.channel() as channel,
+    ):
+        await channel.declare_queue("celery.periodic.a")
+        await channel.declare_queue("celery.periodic.a", arguments={SYSTEM_ARGUMENT: "schedule"})
+
+
 async def test_a_virtual_host_overrides_the_nodes_default():
     async with managed(**QUORUM_NODE) as here:
         for path in ("/api/overview", "/api/vhosts/%2F"):

@@ -167,11 +167,11 @@ def with_default_queue_type(
     """Add the default queue type to the arguments of a declaration.
 
     vhost_default: the virtual host's default queue type, or "".
-    node_default: the setting `node.default_queue_type`. It doesn't apply to system queues.
+    node_default: the setting `node.default_queue_type`. It doesn't apply to new system queues.
     current: the arguments of the existing queue with that name, if any. An existing queue keeps its
         type, even if the default has changed since it was created.
     """
-    default = vhost_default or ("none" if SYSTEM_ARGUMENT in arguments else node_default)
+    default = vhost_default or node_default
     if default == "none" or "x-queue-type" in arguments:
         return arguments
     if current is not None:
@@ -181,6 +181,8 @@ def with_default_queue_type(
             if isinstance(current_type, str)
             else arguments
         )
+    if SYSTEM_ARGUMENT in arguments and not vhost_default:
+        return arguments
     if default != "classic" and (not durable or exclusive or auto_delete):
         # The default type doesn't apply to transient, exclusive or auto-delete queues.
         return arguments

@@ -244,7 +244,8 @@ async def test_a_leaders_crash_counts_against_no_message() -> None:
             await nodes.kill(1)
         await nodes.start(1)
         async with connect(nodes.url) as client, client.channel() as channel:
-            held, other = await take(channel), await take(channel)
+            held = await take(channel)
+            other = await take(channel)
 
             assert held.redelivered
             assert (None, None) == counts(held) == counts(other)
