@@ -15,6 +15,7 @@ from hypothesis.internal.conjecture import providers
 from trio._core import _run as trio_run
 from trio.testing import MockClock
 
+from leveret.tasks.sending import own_ids
 from leveret.tasks.transport import memory_broker
 from leveret.testing.worker_under_test import WorkerUnderTest
 from tests.support import changes, measuring, sampling, scheduling
@@ -88,6 +89,12 @@ def _stop_memory_broker() -> Iterator[None]:
     yield
     memory_broker._exit_stack.close()
     memory_broker._urls.clear()
+
+
+@pytest.fixture(autouse=True)
+def _call_numbers_of_today() -> None:
+    """A test that has skipped days leaves numbers that nodes take for calls from the future."""
+    own_ids._last_number = 0
 
 
 @pytest.fixture(autouse=True)
