@@ -52,6 +52,7 @@ def test_a_lost_acknowledgement_makes_no_later_message_a_duplicate() -> None:
         number=None,
         keys=[MessageKey(b"a", None, is_repeat=False)],
         keys_max=9,
+        head_limit=None,
         released=((), ()),
     )
     replay = replay_of(command)

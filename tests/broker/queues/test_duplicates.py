@@ -343,6 +343,7 @@ def test_a_former_owner_stores_no_key() -> None:
             number=claimed,
             keys=[MessageKey(b"a", 9, is_repeat=False)],
             keys_max=9,
+            head_limit=None,
             released=((), ()),
         )
         replies.append(machine.apply(index, 0, bytes(command), 0))
@@ -359,6 +360,7 @@ def test_a_resent_duplicate_counts_once_and_stays_dropped() -> None:
         number=None,
         keys=[MessageKey(b"a", None, is_repeat=False)] * 2,
         keys_max=9,
+        head_limit=None,
         released=((), ()),
     )
 
@@ -368,3 +370,15 @@ def test_a_resent_duplicate_counts_once_and_stays_dropped() -> None:
     assert machine.apply(3, 0, bytes(command), 0) == "ok"
     assert machine.queues[1].totals().to_balance().dropped == {"duplicate": 1}
     assert machine.queues[1].live_count == 0
+
+
+@pytest.mark.parametrize("limit", [{"x-max-length": 2}, {"x-max-length-bytes": 2}])
+@pytest.mark.parametrize(("keys", "expected"), [("abca", "c a"), ("abab", "a b")])
+async def test_a_message_that_is_about_to_overflow_keeps_no_key(limit, keys, expected) -> None:
+    async with queue({**ON, **limit}) as channel:
+        atomic = channel._connection.channel(transactional=True)
+        async with atomic as sender, sender.transaction():  # The log gets them all at once.
+            await send(sender, *keys)
+        await trio.sleep(1)
+
+        assert expected == await drain(channel)

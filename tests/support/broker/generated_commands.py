@@ -83,6 +83,7 @@ def _choices(rng: Random, uid: int) -> dict[str, list[object]]:
             *product([None, (b"a", None, False), (b"a", 9, False), (b"b", None, True)], repeat=2)
         ],
         "keys_max": [0, 1, 9],
+        "head_limit": [None, (1, None), (None, 1)],
         "seen": [(0, 0, 0)],
         "removal_code": [0, ACKNOWLEDGED, REPLACED],
         "intake": [Intake.OPEN, *Intake],

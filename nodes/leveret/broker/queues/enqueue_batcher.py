@@ -365,14 +365,17 @@ class EnqueueBatcher:
         keys: list[MessageKey | None],
         owner_number: int | None = None,
     ) -> Command:
-        assert self.features.deduplication is not None
+        features = self.features
+        assert features.deduplication is not None
+        drops_head = features.overflow == "drop-head"
         return commands.enqueue_unique(
             self._uid,
             records,
             checks,
             number=owner_number,
             keys=keys,
-            keys_max=self.features.deduplication.keys_max,
+            keys_max=features.deduplication.keys_max,
+            head_limit=(features.max_length, features.max_length_bytes) if drops_head else None,
             released=take_released(self._actor_state, self._ref.peek()),
         )
 

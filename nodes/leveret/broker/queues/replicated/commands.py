@@ -198,6 +198,8 @@ class AdmitUnique(AddMessages, tag=93):
     keys: Sequence[tuple[bytes, int | None, bool] | None]
     """The `MessageKey` of each message that has one."""
     keys_max: int
+    head_limit: LengthLimit | None
+    """The limit beyond which the leader drops messages from the head."""
     finished: Sequence[int]
     dropped: Sequence[int]
     """These two name messages that are about to leave, and whose keys are released first."""
@@ -680,10 +682,12 @@ def enqueue_unique(
     number: int | None,
     keys: Sequence[MessageKey | None],
     keys_max: int,
+    head_limit: LengthLimit | None,
     released: tuple[Sequence[int], Sequence[int]],
 ) -> Command:
     """Return the command that appends those of `records` whose keys are new."""
-    return _add_messages(AdmitUnique, uid, records, checks, number, keys, keys_max, *released)
+    own_fields = number, keys, keys_max, head_limit, *released
+    return _add_messages(AdmitUnique, uid, records, checks, *own_fields)
 
 
 def _add_messages(

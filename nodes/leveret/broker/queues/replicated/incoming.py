@@ -43,6 +43,7 @@ class IncomingMessages:
         "_stamp_ms",
         "attributes",
         "duplicates",
+        "head_limit",
         "keys",
         "keys_max",
     )
@@ -58,6 +59,7 @@ class IncomingMessages:
         self.keys: Sequence[tuple[bytes, int | None, bool] | None] = ()
         """The messages' deduplication keys, if any has one. `append_to` ignores them."""
         self.keys_max = 0
+        self.head_limit: LengthLimit | None = None
         self.duplicates: list[int] = []
         """The positions of the messages that were dropped for their key."""
 
@@ -176,9 +178,21 @@ class IncomingMessages:
         sequence = queue.seen_keys.find(key.digest, self._stamp_ms)
         if key.is_repeat or sequence is None:
             return False
-        # An expired message may stay for a while, but it no longer stands for a new one.
-        deadline_ms = queue.attribute("deadline", sequence) if queue.is_live(sequence) else 0
-        return not 0 < deadline_ms <= self._stamp_ms
+        if not queue.is_live(sequence):
+            return True
+        # The leader drops messages a moment later. Such a one no longer stands for a new one.
+        has_expired = 0 < queue.attribute("deadline", sequence) <= self._stamp_ms
+        return not (has_expired or self._may_overflow(queue, sequence))
+
+    def _may_overflow(self, queue: QueueState, sequence: int) -> bool:
+        """Return whether a message may be among those that exceed a `drop-head` limit."""
+        count_max, bytes_max = self.head_limit or (None, None)
+        if bytes_max is not None and queue.body_bytes > bytes_max:
+            return True
+        if count_max is None or queue.live_count <= count_max:
+            return False
+        newer_count = queue.next_sequence - sequence - 1
+        return newer_count >= count_max or "priority" in queue.attribute_names
 
     def _append_one(self, queue: QueueState, at: int, offset: int) -> None:
         columns = {name: column[at : at + 1] for name, column in self.attributes.items()}

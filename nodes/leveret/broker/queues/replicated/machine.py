@@ -306,6 +306,7 @@ class ShardMachine:
                 return INVALID
             incoming.keys = command.keys
             incoming.keys_max = command.keys_max
+            incoming.head_limit = command.head_limit
         reply: object = OK
         taken = len(sizes)
         if command.limit is None and not incoming.keys:
