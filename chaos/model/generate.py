@@ -371,5 +371,7 @@ class _Generator:
             ],
         )
         arguments = {"queue-type": "stream", **self._settings(self._some(features, 0.75))}
+        if self._seed % 2:  # No policy can set this one.
+            arguments["stream-initial-offset"] = 1_000
         via = rng.choice(("amqp", "amqp", "amqp10", "stomp", "stream"))
         return Script(arguments, steps, self._nodes, declared_via=via, seed=self._seed)

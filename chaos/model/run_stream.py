@@ -99,8 +99,11 @@ class StreamRun(Run):
         self._model.publish(() if step.via == "rollback" else step.as_sent)
 
     async def _read(self, step: Read) -> None:
+        start = step.start
+        if isinstance(start, int):
+            start += self._model.initial_offset
         arguments: dict[str, Any] = {
-            "x-stream-offset": step.start,
+            "x-stream-offset": start,
             "x-stream-key": step.key,
             "x-stream-key-prefix": step.prefix,
             "x-stream-newest": step.only_newest or None,

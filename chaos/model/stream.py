@@ -65,6 +65,8 @@ class StreamModel:
         self._arguments = arguments
         self._seen = seen
         self.settings = arguments
+        self.initial_offset = int(arguments.get("stream-initial-offset", 0))
+        """Clients see it added to the offsets of this model, which count from 0."""
         self.now_ms = 0
         self.records: list[Record] = []
         self.readers: dict[str, Reader] = {}
@@ -185,7 +187,8 @@ class StreamModel:
             return
         if seen and seen[0].id == message.id:
             offset = seen.popleft().offset
-            require(offset == record.offset, f"message {message.id} has the offset {offset}")
+            expected = self.initial_offset + record.offset
+            require(offset == expected, f"message {message.id} has the offset {offset}")
         else:
             is_outdated = reader.only_newest and self._has_successor(record)
             require(record.is_doomed or is_outdated, f"{reader.name} misses {message}")
