@@ -131,9 +131,10 @@ export function Call({ vhost, id, onState }) {
   useEffect(() => void (state && onState(state)), [state]);
   const show = (call) => {
     const attempts = call.attempts.map((attempt, index) => ({ ...attempt, index }));
+    const name = call.name ?? describeNameless(call);
     return html`<section>
         <h2>
-          <${Name} value=${call.name ?? describeNameless(call)} /> <${CallBadge} state=${call.state} />
+          <${Name} value=${name} /> <${CallBadge} state=${call.state} />
         </h2>
         <${CallFacts} vhost=${vhost} call=${call} />
         ${
