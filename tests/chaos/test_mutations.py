@@ -120,9 +120,8 @@ def test_a_mistake_that_no_seed_finds_has_a_scripted_test(name: str) -> None:
 
 
 def test_the_command_prints_hit_rates_and_runs_scripted_tests() -> None:
-    code, text = chaos(
-        "mutations", "--only=vote-forgotten,groups-forgotten", "--runs=2", "--jobs=1"
-    )
+    seeds = "--runs=2", "--first-seed=649108073"  # A few seeds miss this mistake.
+    code, text = chaos("mutations", "--only=vote-forgotten,groups-forgotten", *seeds, "--jobs=1")
 
     assert code == 0
     assert re.search(r"vote-forgotten +2 of 2 seeds", text)

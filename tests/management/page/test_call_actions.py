@@ -179,10 +179,10 @@ async def test_a_reader_reaches_all_delayed_calls_and_is_offered_no_refused_acti
         # As in AMQP, whoever may read a queue may remove its messages.
         assert {"Cancel", "Previous", "Next"} == buttons(visitor)
         visitor.click("Cancel")
-        visitor.see("The call will keep its state, because you may not revoke calls.", "//dialog")
+        visitor.see("This revokes the call.", "//dialog")
         visitor.click("Delete the message")
         visitor.see("100 messages are waiting")
-        assert "PENDING" == last.state
+        visitor.until(lambda: last.state == "REVOKED", "the call's end")
         for query in "", "?state=running":
             visitor.go(f"/workflows{query}")
             visitor.see("waits for a signal")
