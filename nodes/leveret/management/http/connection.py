@@ -347,7 +347,8 @@ class _HypercornServer(TCPServer):
         await self.context.terminated.set()  # No further request can come.
         if not isinstance(self.protocol.protocol, H11Protocol):
             # HTTP/2 would wait for ever for a client that left without a GOAWAY.
-            await self._end_requests()
+            # Even if it is closed already: an upgrade may have begun its request after that.
+            await self.protocol.handle(Closed())
 
     async def _end_requests(self) -> None:
         # HTTP/2 sends a GOAWAY each time, whose failure leads here again.
