@@ -57,9 +57,10 @@ def test_removed_calls_are_revoked(tmp_path) -> None:
             channel.get("farm").reject()
             wait_until(lambda: present().get("dead_letters"))
             assert {"messages": 1} == ctl("purge_queue", "farm")
+            wait_for_results(2)
 
             assert {"outcome": "deleted"} == ctl("delete_queue", "farm")
-            wait_for_results(2)
+            wait_for_results(3)
             assert "REVOKED" == ctl("show_call", "delayed")["state"]
             assert "farm" not in [one["name"] for one in ctl("list_queues", "name")]
     finally:

@@ -46,7 +46,7 @@ async def test_calls_are_grouped_filtered_and_run_again(autojump_clock, options)
         assert 1 == (await here.api.get(CALLS))["matched"]
 
 
-async def test_a_chain_continues_with_new_results_and_a_chord_stays_failed(autojump_clock) -> None:
+async def test_a_chain_and_a_chord_continue_with_new_results(autojump_clock) -> None:
     mailer = Mailer()
     reader = Mailer().app
     async with managed() as here, worker(mailer.app, here.cluster.url):
@@ -59,7 +59,7 @@ async def test_a_chain_continues_with_new_results_and_a_chord_stays_failed(autoj
         async with reader.open():
             with trio.fail_after(30):
                 assert ["to ann", "to to ann"] == [await reader.AsyncResult(one) for one in "ab"]
-    assert ["ann", "bob", "eve", "to ann"] == sorted(mailer.sent)
+    assert ["ann", "bob", "body", "eve", "to ann"] == sorted(mailer.sent)
 
 
 async def test_the_sender_sees_a_second_run_succeed(autojump_clock) -> None:

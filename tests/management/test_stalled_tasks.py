@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from leveret.client import connect
 from leveret.management.operations.problems.listing import watch_problems
 from leveret.tasks import App, chord
 from leveret.tasks.app import base
@@ -90,13 +91,15 @@ async def test_chords_are_listed_only_if_their_tasks_are_lost(app) -> None:
         for context in here.parts.values():
             nursery.start_soon(watch_problems, context)
         await trio.sleep(5)
-        for options in [{"queue": "purged"}, {"countdown": 900}, {}]:
+        for options in [{"queue": "lost"}, {"countdown": 900}, {}]:
             await chord([work.s(0), work.s(20, 7).set(**options)], work.si(0)).send()
         late = work.s(0).set(countdown=900)
         await chord([work.s(0), late.clone() | work.si(0)], work.si(0)).send()
         await (late.clone() | chord([work.si(0), work.si(0)], work.si(0))).send()
         await chord([work.s(0), app.tasks["fail"].s(), work.s(5)], work.si(0)).send()
-        await here.api.call("DELETE", "/api/queues/%2F/purged/contents")
+        # A purge would end the chord, but a rejection loses its task.
+        async with connect(here.cluster.url) as connection, connection.channel() as channel:
+            await (await channel.get("lost")).reject(requeue=False)
 
         found = await listed(here, 130)
         assert ["failed_calls", "stuck_chord"] == sorted(kind for kind, _ in found)
