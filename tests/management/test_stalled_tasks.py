@@ -97,9 +97,11 @@ async def test_chords_are_listed_only_if_their_tasks_are_lost(app) -> None:
         await chord([work.s(0), late.clone() | work.si(0)], work.si(0)).send()
         await (late.clone() | chord([work.si(0), work.si(0)], work.si(0))).send()
         await chord([work.s(0), app.tasks["fail"].s(), work.s(5)], work.si(0)).send()
-        # A purge would end the chord, but a rejection loses its task.
+        # Purging the task would end its chord. Any drop makes the nodes look for lost ones.
         async with connect(here.cluster.url) as connection, connection.channel() as channel:
-            await (await channel.get("lost")).reject(requeue=False)
+            await (await channel.get("lost")).ack()
+            await channel.publish(b"junk", "lost")
+            await channel.purge_queue("lost")
 
         found = await listed(here, 130)
         assert ["failed_calls", "stuck_chord"] == sorted(kind for kind, _ in found)
