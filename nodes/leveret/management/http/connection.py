@@ -222,7 +222,7 @@ def fail_after_of(connection: HTTPConnection) -> FailAfter:
 
 
 def _discard_input(receive: Any, send: Any) -> None:  # noqa: ANN401 - methods of Hypercorn's objects
-    """Drop what the client still sends, or Hypercorn would wait for ever to queue it."""
+    """Drop what the client still sends, or Hypercorn would wait forever to queue it."""
 
     async def discard(_: Message) -> None:
         pass
@@ -346,7 +346,7 @@ class _HypercornServer(TCPServer):
             cast("HttpConnection", self.app).abort()
         await self.context.terminated.set()  # No further request can come.
         if not isinstance(self.protocol.protocol, H11Protocol):
-            # HTTP/2 would wait for ever for a client that left without a GOAWAY.
+            # HTTP/2 would wait forever for a client that left without a GOAWAY.
             # Even if it is closed already: an upgrade may have begun its request after that.
             await self.protocol.handle(Closed())
 
