@@ -19,6 +19,7 @@ from leveret.tasks.exceptions import Ignore, UnknownCall
 from leveret.tasks.protocol.operations import OperationChannel
 from leveret.tasks.results import call_states as finder
 from leveret.tasks.results.cache import state_message
+from leveret.tasks.sending.outbox import starts
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
@@ -336,6 +337,7 @@ def test_a_call_in_an_outbox_is_known(app, nap, leveret_blocking_broker, tmp_pat
     monkeypatch.setattr(finder, "FIRST_PAUSE_S", 0.01)
     monkeypatch.setattr(finder, "ABSENT_S", 0.01)
     monkeypatch.setattr(outbox_type, "_send_from", lambda *_: None)
+    monkeypatch.setattr(starts, "UNUSED_WAIT_S", WITHIN_S)  # without a sender, it counts as unused
     app.conf.broker_url = leveret_blocking_broker.url
     engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db")
     metadata = sqlalchemy.MetaData()
