@@ -1,11 +1,12 @@
 """A worker whose task was taken over changes nothing, and the task is never lost."""
 
-from unittest.mock import AsyncMock
+from unittest.mock import patch
 
 import pytest
 import trio
 
 from leveret.client import connect, lowlevel
+from leveret.jobs.trash import emptier
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, chord
 from leveret.tasks.protocol.message import RESENT_HEADER
@@ -287,25 +288,29 @@ async def test_a_crash_report_ends_the_grace(shop, is_cut_short, monkeypatch):
         assert ["first", "second"] == runs
 
 
-@pytest.mark.parametrize("is_ended", [False, True])
-async def test_a_late_worker_delivers_its_result_if_its_message_was_purged(
-    shop, leveret_drops, monkeypatch, is_ended
+@only_resumable
+@pytest.mark.parametrize("ends_while_cut_off", [False, True])
+@pytest.mark.parametrize("is_trash_slow", [False, True])
+async def test_a_late_worker_does_not_go_on_with_a_call_that_was_purged(
+    shop, leveret_drops, is_trash_slow, ends_while_cut_off
 ):
-    """The result counts unless a node has ended the call first."""
-    if not is_ended:
-        monkeypatch.setattr("leveret.jobs.trash.emptier.end_calls", AsyncMock())
     leveret_drops.expect("purged", "celery")
     await trio.sleep(5)
     async with shop.app.open(), shop.worker("first"):
-        result = await shop.app.call_async(shop.ship.s())
+        last = await shop.app.call_async(shop.ship.s() | shop.note.s())
         await trio.sleep(0.1)
         shop.networks["first"].cut()
+        if ends_while_cut_off:
+            await shop.end("first")
         await trio.sleep(TAKEOVER_S)
-        async with connect(shop.url) as connection, connection.channel() as channel:
-            await channel.purge_queue("celery")
-        await shop.mend("first")
-        await shop.end("first")
+        with patch.object(emptier, "_is_being_purged", return_value=is_trash_slow):
+            async with connect(shop.url) as connection, connection.channel() as channel:
+                await channel.purge_queue("celery")
+            await shop.mend("first")
+            await shop.end("first")
+        await trio.sleep(5)
 
-        state = "REVOKED" if is_ended else "SUCCESS"
-        stored = await shop.stored_states(result.id)
-        assert (state, state, "SUCCESS") == (result.state, stored[0], stored[-1])
+        assert [] == shop.notes
+        assert [["REVOKED"]] * 2 == [
+            await shop.stored_states(one.id) for one in (last.parent, last)
+        ]

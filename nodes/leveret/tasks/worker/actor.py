@@ -205,7 +205,7 @@ class WorkerActor(Actor[WorkerMessage]):
     def _on_taken_over(self, attempt: Attempt) -> None:
         if not attempt.is_taken_over:
             log.warning(
-                "another worker has taken over task %s, so this run's outcome is discarded",
+                "task %s was taken over by another worker or dropped, so its outcome is discarded",
                 task_label(attempt.request),
             )
         attempt.is_taken_over = True

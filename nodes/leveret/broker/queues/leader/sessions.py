@@ -21,7 +21,7 @@ from leveret.actors.fair_queue import ALLOWANCE_CHECK_MS, current_fair_queue
 from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import NO_MESSAGE, stamp_of
 from leveret.broker.queues.replicated import commands, machine
-from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED, encode_removal
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.sessions import UNBOUNDED, StoredSession, StoredSessions
 from leveret.extensions.resumption import GRACE_S, RECONNECT_S, Status
@@ -564,8 +564,11 @@ class SessionKeeper:
         if not NO_MESSAGE < sequence < state.next_sequence:
             return Status.QUEUE_DELETED
         if (location := state.locate(sequence)) is None:
-            is_discarded = state.sessions is not None and state.sessions.is_discarded(sequence)
-            return Status.QUEUE_DELETED if is_discarded else Status.REMOVED
+            if state.sessions is None or not state.sessions.is_discarded(sequence):
+                return Status.REMOVED
+            # A node ends a call that was discarded, so its former holder must not go on with it.
+            has_trash = self._leader.settler.trash_vhost(encode_removal("purged"))
+            return Status.REMOVED if has_trash else Status.QUEUE_DELETED
         if stamp != stamp_of(state, sequence, self._leader.read_record(location)):
             return Status.MOVED if sequence in state.retries else Status.QUEUE_DELETED
         holder = messages.holder_of(sequence) or messages.acked_by(sequence)
