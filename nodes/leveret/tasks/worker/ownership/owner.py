@@ -10,40 +10,39 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from math import inf
 
 import trio
 
 from leveret.client import ClientError, Message, lowlevel
 from leveret.client.core.owners import Owner
-from leveret.extensions.resumption import Check, Checked, Status
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.operations import Operation
-from leveret.tasks.transport.async_transport import AsyncTransport, retry_until_quorum
+from leveret.tasks.transport.async_transport import AsyncTransport
 from leveret.tasks.worker.attempts.attempt import ReceivedCall
-from leveret.tasks.worker.attempts.batched_lookup import (
-    CHECK_CHANNELS_MAX,
-    cancel_on_interruption,
-    lookup_channel,
-)
+from leveret.tasks.worker.attempts.batched_lookup import cancel_on_interruption
 from leveret.tasks.worker.attempts.receipt import OwnershipScheme, Receipt
 from leveret.tasks.worker.attempts.timing import UNCHECKED_S
+
+from .resumable import OwnershipByMessage
 
 
 class TaskOwnership:
     """Checks that a worker's attempts are still its own."""
 
     def __init__(
-        self, transport: AsyncTransport, *, by_message: OwnershipScheme, fallback: OwnershipScheme
+        self,
+        transport: AsyncTransport,
+        *,
+        by_message: OwnershipByMessage,
+        fallback: OwnershipScheme,
     ) -> None:
         self._transport = transport
         self._by_message = by_message
         self._fallback = fallback
         self._core = lowlevel.connection_core(transport.connection)
         self._now = trio.lowlevel.current_clock().current_time
-        self._channels = trio.Semaphore(CHECK_CHANNELS_MAX)
 
     def scheme(self, delivery: Message) -> OwnershipScheme:
         """Return how this worker owns a delivery's task."""
@@ -76,17 +75,7 @@ class TaskOwnership:
         """
         if not lowlevel.was_cancelled(delivery) or delivery.is_settled or delivery.is_stale:
             return False
-        claim = lowlevel.delivery_claim(delivery)
-        question = Check(claim.queue, claim.session, [claim.delivery_id])
-        with suppress(ClientError):
-            ask = partial(self._check, question)
-            return await retry_until_quorum(self._transport.connection, ask) is Status.QUEUE_DELETED
-        return False
-
-    async def _check(self, question: Check) -> Status:
-        async with self._channels:
-            with lookup_channel(self._transport) as channel:
-                return (await lowlevel.request(channel, question, Checked)).statuses[0]
+        return await self._by_message.is_queue_deleted(delivery)
 
     def make_permanent(self, call: ReceivedCall) -> None:
         """Stop checking an attempt, because the broker has confirmed its early acknowledgement."""

@@ -7,16 +7,25 @@ result. The client resumes the deliveries, and repeats the acknowledgements that
 from __future__ import annotations
 
 import logging
-from functools import partial
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import trio
 
-from leveret.client import Holder, Message, OwnershipLost, lowlevel
+from leveret.client import Channel, ClientError, Holder, Message, OwnershipLost, lowlevel
 from leveret.common.backoff import Backoff
-from leveret.extensions.resumption import DeliveryClaim, FindEarlier, FoundEarlier, ids_per_request
+from leveret.extensions.resumption import (
+    Check,
+    Checked,
+    DeliveryClaim,
+    FindEarlier,
+    FoundEarlier,
+    Status,
+    ids_per_request,
+)
 from leveret.task_protocol.ids import is_generated_id, new_id
 from leveret.tasks.protocol.message import RESENT_HEADER, Request
 from leveret.tasks.transport.async_transport import AsyncTransport, retry_until_quorum
@@ -119,14 +128,26 @@ class OwnershipByMessage(OwnershipScheme):
         """Ask the queue whether this worker still holds the delivery, if that is in doubt."""
         is_in_doubt = needs_check or receipt.is_interrupted or receipt.delivery.is_settled
         if is_in_doubt and not receipt.may_be_acknowledged:
-            is_held = partial(self._is_held, receipt.delivery)
-            if not await retry_until_quorum(self._transport.connection, is_held):
+            [is_held] = await self._ask(lambda channel: channel.check_held([receipt.delivery]))
+            if not is_held:
                 raise OwnershipLost(f"the queue has taken back the message of task {request.id}")
 
-    async def _is_held(self, delivery: Message) -> bool:
-        async with self._channels:
-            with lookup_channel(self._transport) as channel:
-                return all(await channel.check_held([delivery]))
+    async def is_queue_deleted(self, delivery: Message) -> bool:
+        """Return whether the broker says that a delivery has no queue to return to."""
+        claim = lowlevel.delivery_claim(delivery)
+        question = Check(claim.queue, claim.session, [claim.delivery_id])
+        with suppress(ClientError):
+            reply = await self._ask(lambda channel: lowlevel.request(channel, question, Checked))
+            return reply.statuses[0] is Status.QUEUE_DELETED
+        return False
+
+    async def _ask[T](self, question: Callable[[Channel], Awaitable[T]]) -> T:
+        async def ask_once() -> T:
+            async with self._channels:
+                with lookup_channel(self._transport) as channel:
+                    return await question(channel)
+
+        return await retry_until_quorum(self._transport.connection, ask_once)
 
     async def on_acknowledged(self, request: Request, *, is_sent: bool) -> None:
         """Do nothing, because the client repeats the acknowledgement."""
