@@ -314,3 +314,27 @@ async def test_a_late_worker_does_not_go_on_with_a_call_that_was_purged(
         assert [["REVOKED"]] * 2 == [
             await shop.stored_states(one.id) for one in (last.parent, last)
         ]
+
+
+@only_resumable
+@pytest.mark.parametrize("id_", [None, "order-7"])
+@pytest.mark.parametrize("away_s", [1, TAKEOVER_S])
+async def test_a_late_worker_does_not_go_on_with_a_call_that_ended_with_its_queue(
+    shop, leveret_drops, away_s, id_
+):
+    leveret_drops.expect("deleted", "celery")
+    await trio.sleep(5)
+    async with shop.app.open(), shop.worker("first"):
+        last = await shop.app.call_async(shop.ship.s().set(task_id=id_) | shop.note.s())
+        await trio.sleep(0.1)
+        shop.networks["first"].cut()
+        await trio.sleep(away_s)
+        async with connect(shop.url) as connection, connection.channel() as channel:
+            await channel.delete_queue("celery")
+        await shop.mend("first")
+        await shop.end("first")
+
+        notes, end = ([], "REVOKED") if away_s == TAKEOVER_S else (["first"], "SUCCESS")
+        assert notes == shop.notes
+        for result in last.parent, last:
+            assert {end} == set(await shop.stored_states(result.id))

@@ -395,9 +395,11 @@ class Worker(WorkerState):
         background.start_soon(_run_with_restarts, transport.connection, fallback.leases.run)
         self.announcer = Announcer(transport, self.registry)
         background.start_soon(self.announcer.run)
-        return TaskOwnership(
-            transport, by_message=OwnershipByMessage(self, transport, duplicates), fallback=fallback
+        by_message = OwnershipByMessage(self, transport, duplicates)
+        self.ownership = TaskOwnership(
+            transport, duplicates, by_message=by_message, fallback=fallback
         )
+        return self.ownership
 
     def _build_stages(
         self,

@@ -33,6 +33,7 @@ from .intake.prefetch import AdaptivePrefetch
 from .intake.revocations import RETRY_DELAY_S, StoredRevocations
 from .intake.stalls import LoopProbe
 from .ownership.announcements import Announcer
+from .ownership.owner import TaskOwnership
 from .pools import ExecutionPools
 from .pools.autoscale import Autoscaler, parse_bounds
 from .pools.processes import ProcessPool
@@ -50,6 +51,7 @@ class WorkerState:
     revocations: StoredRevocations
     """Set once the worker has connected."""
     announcer: Announcer
+    ownership: TaskOwnership
 
     def __init__(
         self,
@@ -149,9 +151,11 @@ class WorkerState:
     async def look_for_cancel(self, attempt: Attempt) -> None:
         """Ask the broker for a cancel that this worker may not have read since its reconnect."""
         claim = attempt.claim
-        if not (claim.is_committed or claim.is_revoked or is_step(attempt.request)):
+        request = attempt.request
+        if not (claim.is_committed or claim.is_revoked or is_step(request)):
             with suppress(RequeueMessage):  # without an answer, the work that is done counts
-                if await self.is_revoked(attempt.request):
+                has_ended = await self.ownership.has_ended_with_queue(request, attempt.delivery)
+                if has_ended or await self.is_revoked(request):
                     claim.revoke()
 
     def reload(self, *_: object, **__: object) -> None:

@@ -15,7 +15,9 @@ from typing import Final
 
 import trio
 
+from leveret.task_protocol import states
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER
 from leveret.tasks.protocol.message import BRANCH_HEADER, POSTPONED_HEADER, RESENT_HEADER, Request
 from leveret.tasks.protocol.operations import OperationChannel
@@ -99,10 +101,18 @@ class DuplicateFilter:
             if isinstance(stored := state.get(mark), int) and stored >= attempt
         )
 
+    async def is_stored_as_revoked(self, request: Request) -> bool:
+        """Return whether a call is stored as REVOKED. Earlier calls with its ID don't count."""
+        if self._app._results.destination(request.reply_to) != RESULT_STREAM:
+            return False
+        number = Report.from_headers(request.headers).call_number
+        reports = map(Report.from_headers, await self._stored_states.get(request.id) or ())
+        return any(one.state == states.REVOKED and one.call_number >= number for one in reports)
+
     async def _read_states(self, ids: set[str]) -> dict[str, list[Mapping[str, object]]]:
         """Return the headers of each task's states in the result stream."""
         with lookup_channel(self._transport) as opened:
             channel = OperationChannel(opened)
             await await_earlier_results(channel)  # the previous worker may lack its confirm
             stored = await read_stored(channel, sorted(ids), cancels=False)
-        return {id_: [state.headers for state in states] for id_, states in stored.by_key.items()}
+        return {id_: [one.headers for one in records] for id_, records in stored.by_key.items()}

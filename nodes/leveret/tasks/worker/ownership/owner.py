@@ -24,6 +24,7 @@ from leveret.tasks.worker.attempts.attempt import ReceivedCall
 from leveret.tasks.worker.attempts.batched_lookup import cancel_on_interruption
 from leveret.tasks.worker.attempts.receipt import OwnershipScheme, Receipt
 from leveret.tasks.worker.attempts.timing import UNCHECKED_S
+from leveret.tasks.worker.intake.duplicates import DuplicateFilter
 
 from .resumable import OwnershipByMessage
 
@@ -34,11 +35,13 @@ class TaskOwnership:
     def __init__(
         self,
         transport: AsyncTransport,
+        duplicates: DuplicateFilter,
         *,
         by_message: OwnershipByMessage,
         fallback: OwnershipScheme,
     ) -> None:
         self._transport = transport
+        self._duplicates = duplicates
         self._by_message = by_message
         self._fallback = fallback
         self._core = lowlevel.connection_core(transport.connection)
@@ -76,6 +79,19 @@ class TaskOwnership:
         if not lowlevel.was_cancelled(delivery) or delivery.is_settled or delivery.is_stale:
             return False
         return await self._by_message.is_queue_deleted(delivery)
+
+    async def has_ended_with_queue(self, request: Request, delivery: Message) -> bool:
+        """Return whether a node has ended a call whose queue was deleted during a reconnect.
+
+        A deleted queue can't refuse a former holder, so the holder has to ask.
+        """
+        may_lack_queue = delivery.is_suspended or not delivery.delivery_tag  # as after its resume
+        return (
+            may_lack_queue
+            and not delivery.is_settled
+            and await self._by_message.is_queue_deleted(delivery)
+            and await self._duplicates.is_stored_as_revoked(request)
+        )
 
     def make_permanent(self, call: ReceivedCall) -> None:
         """Stop checking an attempt, because the broker has confirmed its early acknowledgement."""
