@@ -169,18 +169,23 @@ async def test_a_call_that_a_full_queue_refuses_keeps_its_failure(office):
     assert [["FAILURE"] * 2] * (3 - moved) + [["PENDING"] * 2] * moved == states
 
 
-async def test_a_call_that_is_discarded_during_its_rerun_keeps_its_failure(office, leveret_drops):
+@pytest.mark.parametrize("count", [1, 3])
+async def test_a_call_that_is_discarded_during_its_rerun_keeps_its_failure(
+    office, leveret_drops, count
+):
     async def discard_first(context, source, sequences, destination):
-        await remove(context, source, sequences, None)
+        await remove(context, source, sequences[:1], None)
         return await remove(context, source, sequences, destination)
 
     leveret_drops.expect("cancelled", "celery.failed-calls.celery")
     remove = failed_calls._remove_failures
     async with office.open():
-        [id_] = await office.fail()
+        sent = [id_ for _ in range(count) for id_ in await office.fail()]
         with patch.object(failed_calls, "_remove_failures", discard_first):
-            assert 0 == (await office.rerun())["changed"]
-        assert ["FAILURE"] * 2 == await office.states(id_)
+            assert count - 1 == (await office.rerun())["changed"]
+        states = [await office.states(id_) for id_ in sent]
+
+    assert [["FAILURE"] * 2] + [["PENDING"] * 2] * (count - 1) == states
 
 
 async def test_a_purge_keeps_the_failure_of_a_rerun_that_an_old_worker_has_rejected(

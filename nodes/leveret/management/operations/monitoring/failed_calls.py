@@ -23,6 +23,7 @@ from leveret.jobs.calls.failure_records import (
     FailureFilter,
 )
 from leveret.jobs.calls.reruns import Rerun, find_reruns, reopen
+from leveret.jobs.lookup import look_up
 from leveret.management.operations.access_rules import QueueAccess, VhostAccess
 from leveret.management.operations.bulk import (
     BULK_OPTIONS,
@@ -185,7 +186,8 @@ async def failed_calls(
         else:
             batch.changed = len(sequences) if was_repeated else changed
             if batch.changed < len(sequences):  # Any of them may have been discarded meanwhile.
-                reruns = []
+                found = await look_up(context, vhost, [rerun.id for rerun in reruns])
+                reruns = [rerun for rerun in reruns if found[rerun.id] == "found"]
         try:
             await repeat_through_failover(partial(reopen, context, vhost, reruns))
         except OperationError as cause:
