@@ -172,6 +172,7 @@ LEAVERS = {
     "answer": [request(b"GET /api/overview", GUEST)],
     "idle": [request(b"GET /api/whoami", GUEST), b""],
     "two requests": [2 * request(b"GET /api/whoami", GUEST)],
+    "three requests": [3 * request(b"GET /api/whoami", GUEST)],
     "half a body": [request(b"PUT /api/queues/%2F/q", GUEST + b"Content-Length: 9\r\n") + b"{"],
     "unread body": [request(b"POST /api/login", b"Content-Length: 99000\r\n") + bytes(60_000), b""],
     "HTTP/2": [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b""],
@@ -184,6 +185,8 @@ LEAVERS = {
     "closed WebSocket": [UPGRADE, LOGIN, frame(b"", first=0x88)],
     "wrong protocol": [UPGRADE, 9 * frame(b"nonsense")],
     "events": [request(b"GET /api/events?watch=/whoami", GUEST), b""],
+    "HEAD of events": [request(b"HEAD /api/events?watch=/whoami", GUEST), b""],
+    "request behind events": [2 * request(b"GET /api/events?watch=/whoami", GUEST), b""],
 }
 
 

@@ -151,7 +151,7 @@ class HttpConnection:
                 await self._app(scope, receive, partial(_send_to_websocket, send))
             _discard_input(receive, send)
             return
-        is_read = False
+        is_read = is_answered = False
 
         async def receive_request() -> Message:
             nonlocal is_read
@@ -160,17 +160,20 @@ class HttpConnection:
             return message
 
         async def send_response(message: Message) -> None:
+            nonlocal is_answered
             if not is_read:
                 _discard_input(receive, send)
             try:
                 await send(message)
             except ClientDisconnectedError as error:
                 raise ClientDisconnect from error
+            is_answered = message["type"] == "http.response.body" and not message.get("more_body")
 
         with suppress(ClientDisconnect):
             await self._app(scope, receive_request, send_response)
-        if not is_read:
-            # Close the connection, because nothing would read the rest of the request body.
+        if not is_read or (not is_answered and scope["http_version"] != "2"):
+            # Nothing would read the rest of the request body. And with HTTP/1, Hypercorn would wait
+            # forever for the rest of the response before it reads on.
             self.abort()
 
     def _limit_read_size(self, stream: trio.abc.Stream) -> None:

@@ -72,7 +72,9 @@ def events_endpoint(
                 f"a user can have at most {STREAMS_MAX} event streams on a node; close one of them"
             )
             raise HttpError(429, "too_many_requests", reason)
-        return _CountedStream(_ChangeEventIterator(api, request.scope, paths), streams, user)
+        # The answer to HEAD writes no events, so it would never notice that its client has left.
+        events = _ChangeEventIterator(api, request.scope, paths, is_endless=request.method == "GET")
+        return _CountedStream(events, streams, user)
 
     return serve
 
