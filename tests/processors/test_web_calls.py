@@ -144,6 +144,27 @@ async def test_a_request_that_succeeded_is_not_repeated(monkeypatch, autojump_cl
         assert 200 == one.properties.headers["x-processor-status"]
 
 
+@pytest.mark.parametrize(
+    "first",
+    [says() + b"\r\n", says(204, b"null"), says(204, b"0\r\n\r\n", transfer_encoding="chunked")],
+    ids=["line end", "body", "chunk"],
+)
+async def test_bytes_behind_an_answer_spoil_no_later_call(
+    first, monkeypatch, autojump_clock
+) -> None:
+    chunked = says(body=b"1\r\n2\r\n0\r\n\r\n", transfer_encoding="chunked")
+    answers = [first, b"HTTP/1.1 100 Continue\r\n\r\n" + says(), chunked, says(204, b""), says()]
+    async with (
+        service(monkeypatch, lambda request: answers[json.loads(request.body)["id"]]) as asked,
+        lab(queues=("in", "out"), **HOSTS) as here,
+    ):
+        await here.set("c", **CALL, src_prefetch_count=1)
+        await publish(here, *(b'{"id": %d}' % one for one in range(5)), headers={"place": "x"})
+        await here.take("out", 5)
+
+    assert (5, 2) == (len(asked.requests), len(asked.connected))
+
+
 async def test_a_get_whose_answer_breaks_off_is_repeated(monkeypatch, autojump_clock) -> None:
     answers = [CUT_SHORT, says(204, b"")]
     async with (

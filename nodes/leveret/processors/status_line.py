@@ -1,6 +1,7 @@
-"""Finds the status of a response whose headers are malformed or cut off.
+"""Reads from a malformed response what the HTTP library doesn't report.
 
-The HTTP library reports no status then, but a request that has succeeded must not be repeated.
+That is its status if the headers are malformed or cut off, and whether bytes follow its end.
+Otherwise a request that has succeeded would be repeated.
 """
 
 from __future__ import annotations
@@ -11,15 +12,17 @@ from typing import TYPE_CHECKING, Final
 
 import httpcore2 as http
 
+from leveret.common.http_responses import field_values
+
 if TYPE_CHECKING:
     import ssl
 
 RECORDED_BYTES_MAX: Final = 16 << 10
 """Enough for the status line, and for interim responses before it."""
-_SUCCESS_PATTERN: Final = re.compile(
-    rb"(?>HTTP/1\.\d 1\d\d.*?\n\r?\n)*HTTP/1\.\d (2\d\d)\s", re.DOTALL
-)
-_received: Final[ContextVar[bytearray]] = ContextVar("received")
+_INTERIM: Final = rb"(?>HTTP/1\.\d 1\d\d.*?\n\r?\n)*"
+_SUCCESS_PATTERN: Final = re.compile(_INTERIM + rb"HTTP/1\.\d (2\d\d)\s", re.DOTALL)
+_HEAD_PATTERN: Final = re.compile(_INTERIM + rb".*?\n\r?\n", re.DOTALL)
+_current: Final[ContextVar[StatusLine]] = ContextVar("status_line")
 
 
 class StatusLine:
@@ -27,12 +30,32 @@ class StatusLine:
 
     def __init__(self) -> None:
         self._data = bytearray()
-        _received.set(self._data)
+        self._size_bytes = 0
+        _current.set(self)
+
+    def record(self, data: bytes) -> None:
+        """Add the next part of the response."""
+        self._data += data[: RECORDED_BYTES_MAX - len(self._data)]
+        self._size_bytes += len(data)
 
     def find_success(self) -> int | None:
         """Return the status, if one from 200 to 299 has arrived."""
         found = _SUCCESS_PATTERN.match(self._data)
         return None if found is None else int(found[1])
+
+    def check_end(self, response: http.Response) -> None:
+        """Keep the pool from reusing the connection if more has arrived than `response`.
+
+        The library would read those bytes as the start of the next response.
+        """
+        lengths = field_values(response.headers, b"content-length")
+        if response.status in {204, 304}:
+            lengths = ["0"]
+        elif field_values(response.headers, b"transfer-encoding"):
+            return
+        head = _HEAD_PATTERN.match(self._data)
+        if head and lengths and self._size_bytes > head.end() + int(lengths[0]):
+            response.extensions["network_stream"].has_surplus = True
 
 
 class RecordingStream(http.AsyncNetworkStream):
@@ -40,11 +63,11 @@ class RecordingStream(http.AsyncNetworkStream):
 
     def __init__(self, stream: http.AsyncNetworkStream) -> None:
         self._stream = stream
+        self.has_surplus = False
 
     async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:  # noqa: ASYNC109
         data = await self._stream.read(max_bytes, timeout)
-        received = _received.get()
-        received += data[: RECORDED_BYTES_MAX - len(received)]
+        _current.get().record(data)
         return data
 
     async def write(self, buffer: bytes, timeout: float | None = None) -> None:  # noqa: ASYNC109
@@ -62,4 +85,6 @@ class RecordingStream(http.AsyncNetworkStream):
         return RecordingStream(await self._stream.start_tls(ssl_context, server_hostname, timeout))
 
     def get_extra_info(self, info: str) -> object:
+        if info == "is_readable" and self.has_surplus:
+            return True  # The pool closes an idle connection that has something to read.
         return self._stream.get_extra_info(info)

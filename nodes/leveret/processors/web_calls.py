@@ -355,6 +355,7 @@ class WebCaller:
                 ) as response:
                     web_response = WebResponse(response, self._now_ms() / 1000)
                     await web_response.read(response)
+                    status_line.check_end(response)
         except trio.TooSlowError:
             failure = f"the web service did not answer within {self._definition.timeout_s:g} s"
         except http.LocalProtocolError:
