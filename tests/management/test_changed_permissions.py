@@ -85,8 +85,9 @@ async def test_the_owner_is_told_if_no_user_may_read_a_result(autojump_clock) ->
     ("exchange", "write", "is_kept"),
     [("", "", False), ("own", "", False), ("own", ".*", False), ("own", "^own$", True)],
 )
+@pytest.mark.parametrize("is_dead_letter", [False, True])
 async def test_a_dropped_call_ends_its_chord_unless_it_may_be_forged(
-    autojump_clock, exchange, write, is_kept
+    autojump_clock, exchange, write, is_kept, is_dead_letter
 ) -> None:
     properties, _ = call_message("mail", "7", [], {}, origin="", reply_to=RESULT_STREAM)
     properties.headers["group"] = "8"
@@ -99,9 +100,13 @@ async def test_a_dropped_call_ends_its_chord_unless_it_may_be_forged(
     ):
         for queue in "own", f"{CHORD_QUEUE_PREFIX}8":
             await channel.declare_queue(queue)
+        to_own = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "own"}
+        await channel.declare_queue("brief", arguments={"x-message-ttl": 0, **to_own})
+        first = "brief" if is_dead_letter else "own"
         await channel.declare_exchange("own", "direct")
-        await channel.bind_queue("own", "own", "own")
-        await channel.publish(body, "own", exchange=exchange, properties=properties)
+        await channel.bind_queue(first, "own", first)
+        await channel.publish(body, first, exchange=exchange, properties=properties)
+        await trio.sleep(1)
         ada = await add_user(here.api, "ada", "", write, "^own$")
         deleted = await ada.call("POST", "/api/queues/%2F/own/discard", {"sequences": [1]})
         await trio.sleep(5)

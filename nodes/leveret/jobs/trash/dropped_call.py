@@ -51,6 +51,9 @@ def read_dropped_call(
     body = bytes(record.body)
     if (call := read_call(record.header, lambda: body)) is None:
         return None
+    # A dead letter's own exchange says nothing about its publisher.
+    if not is_trusted(str(call.headers.get("x-first-death-exchange", ""))):
+        return None
     queue = context.catalog.model.queue_by_uid(uid)
     traits = None if queue is None else traits_of(queue)
     has_failed = FAILURE_HEADER in call.headers
