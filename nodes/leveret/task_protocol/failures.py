@@ -12,7 +12,10 @@ from typing import Final
 from leveret.amqp.system_queues import system_mark
 
 CHORDS_HEADER: Final = "x-chords"
-"""In a failed call, the group IDs of the chords that wait for it."""
+"""In a failed call with a group or a chain, the group IDs of the chords that wait for it.
+
+Unlike `FAILURE_HEADER`, it stays with the retries and replacements of the call's rerun.
+"""
 FAILED_QUEUE_PREFIX: Final = "celery.failed-calls."
 FAILED_KEEP_MS: Final = 30 * 86_400_000
 """How long failed calls and failed runs are kept."""

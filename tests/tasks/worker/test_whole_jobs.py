@@ -23,11 +23,14 @@ class Shop:
         self.app = app
         self.ran = []
         self.broken = set()
+        self.detours = {}
 
-        @app.task(name="step")
-        async def step(name, sleep_s=0):
+        @app.task(name="step", bind=True)
+        async def step(task, name, sleep_s=0):
             if name in self.broken:
                 raise ConnectionError(name)
+            if name in self.detours:
+                return self.detours[name](self, task)
             self.ran.append(name)
             await trio.sleep(sleep_s)
             return name
@@ -272,6 +275,30 @@ async def test_a_job_is_pending_again_once_its_rerun_has_succeeded(shop, name, e
             assert "c" == await result
         shown = (await shop.here.api.call("GET", f"/api/tasks/%2F/{result.id}")).fields
         assert end == result.state == shown["state"]
+
+
+DETOURS = {
+    "retry": lambda _, task: task.retry(args=["x"], countdown=0),
+    "replacement": lambda s, task: task.replace(s.step("x")),
+    "group": lambda s, task: task.replace(group(s.step("x"), s.step("y"))),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "detour"),
+    [*(("chain", detour) for detour in DETOURS), ("chord", "retry"), ("chord", "replacement")],
+)
+async def test_a_job_is_pending_again_if_its_rerun_succeeds_in_another_message(shop, name, detour):
+    shop.broken = {"a"}
+    async with shop.open():
+        result = await RERUN_JOBS[name](shop).send()
+        await trio.sleep(2)
+        shop.broken = set()
+        shop.detours["a"] = DETOURS[detour]
+        await shop.failed_calls("rerun")
+
+        assert "PENDING" == result.state
+        assert "c" == await result
 
 
 @pytest.mark.parametrize("end", ["discarded", "revoked"])

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
+from leveret.task_protocol.failures import CHORDS_HEADER
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.labels import labels_in
 from leveret.task_protocol.results import CALL_NUMBER_HEADER
@@ -389,5 +390,6 @@ def _add_replacement(app: App, batch: OutgoingBatch, request: Request, sig: Any)
         keep_order(request, headers)
         if inherits_key(app, request, sig):
             keep_key(request, headers)
-        if message.BRANCH_HEADER in request.headers:
-            headers[message.BRANCH_HEADER] = request.headers[message.BRANCH_HEADER]
+        for name in message.BRANCH_HEADER, CHORDS_HEADER:
+            if name in request.headers:
+                headers[name] = request.headers[name]

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from leveret.task_protocol.failures import FAILURE_HEADER
+from leveret.task_protocol.failures import CHORDS_HEADER, FAILURE_HEADER
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.ids import is_generated_id
 from leveret.task_protocol.names import RESULT_STREAM
@@ -117,7 +117,7 @@ class FailurePropagator:
         return batch
 
     async def reopen_chain(self, call: ReceivedCall) -> None:
-        """If a call that has succeeded is a rerun, take back the failure of its chain."""
+        """If a rerun has succeeded or is replaced, take back the failure of its chain."""
         if _is_rerun(call.request):
             await self._reopen(call, call.request.chain or ())
 
@@ -383,7 +383,8 @@ def _is_rerun(request: Request) -> bool:
     """
     properties = request.message_properties
     has_failed = properties is not None and FAILURE_HEADER in (properties.headers or ())
-    return has_failed and not request.delivery_info["redelivered"]
+    is_rerun = has_failed or CHORDS_HEADER in request.headers
+    return is_rerun and not request.delivery_info["redelivered"]
 
 
 def log_lost_follow_ups(request: Request, error: Exception) -> None:

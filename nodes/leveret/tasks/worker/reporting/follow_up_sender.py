@@ -11,9 +11,7 @@ from leveret.task_protocol.revocations import CALLED_AT_HEADER
 from leveret.tasks import states
 from leveret.tasks.exceptions import ChordError, Retry
 from leveret.tasks.execution import follow_ups
-from leveret.tasks.execution.runner import (
-    TaskResult,
-)
+from leveret.tasks.execution.runner import REPLACED, TaskResult
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.batch import OutgoingBatch, refresh_delays
 from leveret.tasks.protocol.operations import OperationChannel
@@ -69,6 +67,8 @@ class FollowUpSender:
                 return await self._prepare_successors(call, result)
             case FollowUps.NEXT_ATTEMPT:
                 await self._send_earlier_retries(call)
+                if result.state == REPLACED:  # A group in its place would hide the chain.
+                    await self._failures.reopen_chain(call)
                 return self._next_attempt(call.request, result.value)
             case FollowUps.FAILURE:
                 return await self._failures.prepare(call, result)
