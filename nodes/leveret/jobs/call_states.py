@@ -19,6 +19,7 @@ from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.ids import is_generated_id
 
 from .calls.places import CallMessage, find_messages
+from .calls.unrunnable import end_if_unrunnable
 from .calls.workers import Answers, ask_workers, have_all_answered
 from .lookup import look_up_calls
 from .workflows.listed_state import listed_run_state
@@ -32,7 +33,8 @@ _UNPROVEN: Final = CallState("unproven")
 
 async def serve_call_states(context: JobContext, vhost: str, request: GetCallStates) -> CallStates:
     """Answer a client, whose permission the broker has checked."""
-    ids = request.ids
+    ended = await end_if_unrunnable(context, vhost, request.ids)
+    ids = [id_ for id_ in request.ids if id_ not in ended]
     try:
         searched = await find_messages(
             context, vhost, ids if request.with_reasons else (), details=True
@@ -45,7 +47,7 @@ async def serve_call_states(context: JobContext, vhost: str, request: GetCallSta
         )
     except OperationError:
         found = {}
-    return CallStates([found.get(id_, _UNREAD) for id_ in ids])
+    return CallStates([_FOUND if id_ in ended else found.get(id_, _UNREAD) for id_ in request.ids])
 
 
 async def read_call_states(

@@ -100,17 +100,19 @@ async def search_node(
     timeout_s: float,
     with_failed: bool = False,
     needs_all: bool = True,
+    only: Callable[[Queue], bool] = lambda _: True,
 ) -> None:
     """Like `search_queues`, but call `visit` with each batch of calls that have one of the keys.
 
     needs_all: if False, one call is enough for each key. A whole backlog may share a key.
+    only: chooses the queues to read.
     """
     wanted = set(keys)
     needs_bodies = any(map(may_be_hidden, wanted))
 
     async def search(queue: Queue) -> None:
         limit = math.inf if needs_all else 1
-        while True:  # A candidate may have left, or share only the key's hash.
+        while only(queue):  # A candidate may have left, or share only the key's hash.
             sequences = await context.calls.find(queue, wanted, limit)
             await read(queue, sequences)
             if len(sequences) < limit:

@@ -7,7 +7,9 @@ import os
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import partial
 from itertools import batched
 from math import inf
@@ -17,10 +19,11 @@ from outcome import Outcome, Value
 
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.extensions.call_states import IDS_MAX, CallState, CallStates, GetCallStates
-from leveret.task_protocol import entries, states
+from leveret.task_protocol import clock, entries, states
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import TASK_NAME_HEADER
+from leveret.task_protocol.revocations import job_ids
 from leveret.tasks.exceptions import OperationalError, UnknownCall
 from leveret.tasks.protocol.deadlines import RETRY_DELAY_S
 from leveret.tasks.protocol.operations import OperationChannel
@@ -30,6 +33,7 @@ from leveret.tasks.support.async_bridge import (
     await_future_with_timeout,
     start_in_thread,
 )
+from leveret.tasks.support.lru_cache import LRUCache
 
 from .store import is_valid_key, read_stored
 
@@ -50,6 +54,9 @@ ABSENT_S: Final = 3.0
 """How long an ID must stay absent. Its sender may have handed it out just before the call."""
 GATHER_S: Final = 0.1
 """How long a request waits for the IDs of other waits, and how often they look at its answer."""
+EXPIRED_AFTER_S: Final = 1.2
+"""The nodes end a call only a second after its `expires`."""
+EXPIRIES_MAX: Final = 10_000
 _ID_BYTES_MAX: Final = 300
 
 
@@ -75,6 +82,28 @@ class CallFinder:
         self.outbox_search: Callable[[str], Callable[[], bool] | None] = lambda _: None
         """Returns a blocking test of whether a row has an ID, or None without an outbox. Any row
         has the ID ""."""
+        self.expiries = LRUCache(EXPIRIES_MAX)
+        """For the latest calls with `expires` and their jobs: that time, and when to ask next."""
+
+    def note_expiry(self, task_id: str, headers: Mapping[str, object]) -> None:
+        """Remember a sent call's `expires`. Without a worker, it ends only once somebody asks."""
+        with suppress(ValueError):
+            expires_s = datetime.fromisoformat(str(headers["expires"])).timestamp()
+            for id_ in task_id, *job_ids(headers):
+                self.expiries[id_] = expires_s, expires_s + EXPIRED_AFTER_S
+
+    def ask_if_expired(self, task_id: str, *, blocks: bool) -> float:
+        """If it is time, ask about a call in the background. Return the seconds until the next."""
+        if (times := self.expiries.get(task_id)) is None:
+            return inf
+        if self._results.cache.has_final_state(task_id):
+            return inf
+        expires_s, ask_s = times
+        if ask_s <= (now_s := clock.now().timestamp()):
+            ask_s = now_s + min(now_s - expires_s, PAUSE_MAX_S)
+            self.expiries[task_id] = expires_s, ask_s
+            self._join_search(task_id, blocks=blocks)
+        return max(ask_s - now_s, GATHER_S)
 
     def ask(self, task_id: str, timeout_s: float, *, with_reason: bool = False) -> CallState | None:
         """Return the nodes' answer, or None if the broker can't give one.
@@ -101,6 +130,14 @@ class CallFinder:
 
     def pauses(self, task_id: str, *, blocks: bool) -> Iterator[float]:
         """After a wait's first pause, yield the further ones. End once nobody has the call."""
+        for pause_s in self._pauses_of_searches(task_id, blocks=blocks):
+            rest_s = pause_s
+            while rest_s > 0:
+                part_s = min(rest_s, self.ask_if_expired(task_id, blocks=blocks))
+                rest_s -= part_s
+                yield part_s
+
+    def _pauses_of_searches(self, task_id: str, *, blocks: bool) -> Iterator[float]:
         pause_s = FIRST_PAUSE_S
         cache = self._results.cache
         newest = None
@@ -121,10 +158,17 @@ class CallFinder:
             yield pause_s
 
     def _is_absent(self, task_id: str, *, blocks: bool) -> Generator[float, None, bool]:
+        if (search := self._join_search(task_id, blocks=blocks)) is None:
+            return False
+        while not search.ended.done():
+            yield GATHER_S
+        return task_id in search.absent and not self._results.cache.is_expected(task_id)
+
+    def _join_search(self, task_id: str, *, blocks: bool) -> _Search | None:
         transports = self._transports
         queue = transports.result_queue()
         if queue is None or not queue.is_stream or transports.is_reconnecting:
-            return False
+            return None
         transport = transports.blocking if blocks else transports.for_loop()
         key = os.getpid(), transport
         with self._lock:
@@ -135,9 +179,7 @@ class CallFinder:
             search.ids.add(task_id)
         if is_new:
             self._start(search, key)
-        while not search.ended.done():
-            yield GATHER_S
-        return task_id in search.absent and not self._results.cache.is_expected(task_id)
+        return search
 
     def _start(self, search: _Search, key: tuple[int, Transport]) -> None:
         def end(_: object) -> None:  # after an error, nothing is absent

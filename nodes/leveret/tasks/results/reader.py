@@ -239,6 +239,8 @@ class Results:
             headers = properties.headers or {}
             if "task" in headers:
                 self.cache.stop_expecting(properties.correlation_id or "")
+                if "expires" in headers:
+                    self.finder.note_expiry(properties.correlation_id or "", headers)
             if JOBS_HEADER in headers:
                 for id_ in job_ids(headers):
                     self.cache.stop_expecting(id_)
@@ -306,6 +308,8 @@ class Results:
         """
         task_id = id_text(task_id)
         self.cache.check_sent(task_id)
+        if self.finder.expiries:
+            self.finder.ask_if_expired(task_id, blocks=not self._transports.is_in_opened_loop)
         may_have_row = self.tables and not self.cache.has_final_state(task_id)
         if may_have_row and (row := self._current_row(task_id)) is not None:
             return row  # not cached: the row may be edited or deleted

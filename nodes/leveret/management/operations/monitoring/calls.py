@@ -15,6 +15,7 @@ from leveret.jobs.call_states import read_call_states
 from leveret.jobs.calls.batches import Cursor
 from leveret.jobs.calls.places import CallMessage, current_state, find_messages
 from leveret.jobs.calls.records import find_result_reader, summarize_record
+from leveret.jobs.calls.unrunnable import end_if_unrunnable
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
@@ -93,6 +94,7 @@ async def read_call(context: NodeContext, vhost: str, id: str) -> StoredCall:  #
     if not 0 < len(id.encode(errors="replace")) <= KEY_BYTES_MAX:
         raise OperationError("refused", f"a call's ID has 1 to {KEY_BYTES_MAX} bytes")
     await read_catalog_requiring(context, vhost=vhost)
+    await end_if_unrunnable(context, vhost, [id])
     # A worker stores the end before it acknowledges, so this order misses neither.
     found = await find_messages(context, vhost, [id], details=True)
     stored = await _read_states(context, vhost, id)

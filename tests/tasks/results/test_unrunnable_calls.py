@@ -1,0 +1,141 @@
+"""Revoked and expired calls end with all that follows them, even if no worker is there."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from leveret.tasks import chord, group, signals
+from leveret.tasks.exceptions import ChordError, TaskRevokedError
+from leveret.testing.tasks import worker
+from tests.support.http_api import managed
+
+pytestmark = pytest.mark.usefixtures("_virtual_time")
+LONG_S = 100
+
+
+class Shop:
+    """Its only worker doesn't read the queue of `step`."""
+
+    def __init__(self, app):
+        self.app = app
+        self.ran = []
+
+        @app.task(name="step", queue="idle")
+        async def step(name):
+            self.ran.append(name)
+            return name
+
+        self.step = step.si
+
+    @asynccontextmanager
+    async def open(self):
+        async with managed() as self.here, self.worker("celery"):
+            yield
+
+    def worker(self, queue):
+        return worker(self.app, self.here.cluster.url, queues=[queue])
+
+    async def show(self, result):
+        return await self.here.api.get(f"/api/tasks/%2F/{result.id}")
+
+    async def revoke(self, id_):
+        assert (await self.here.api.call("POST", f"/api/tasks/%2F/{id_}/revoke", {})).status < 300
+        await trio.sleep(0.1)
+
+    async def states(self, result):
+        """Read only what is stored, in the order in which the tasks would run."""
+        ids = list(dict.fromkeys(reversed(list(result._ids_with_parents()))))
+        return [(await self.app._results.poll_async(id_)).status for id_ in ids]
+
+
+@pytest.fixture
+def shop(app):
+    return Shop(app)
+
+
+JOBS = {
+    "chain": lambda step: step("a") | step("b") | step("c"),
+    "group": lambda step: group(step("a"), step("b").set(countdown=LONG_S) | step("c")),
+    "chord": lambda step: chord([step("a"), step("b")], step("c")),
+    "own ID": lambda step: (step("a") | step("b") | step("c")).set(task_id="job-7"),
+}
+
+
+@pytest.mark.parametrize("name", JOBS)
+async def test_all_parts_of_a_revoked_job_end(shop, name):
+    async with shop.open():
+        result = await JOBS[name](shop.step).send()
+        other = await (shop.step("x") | shop.step("y")).send()
+        await shop.revoke(result.id)
+        assert 3 * ["REVOKED"] == await shop.states(result)
+        assert 2 * ["PENDING"] == await shop.states(other)
+
+
+async def test_the_rest_of_a_chain_ends_with_its_revoked_task(shop):
+    async with shop.open():
+        result = await JOBS["chain"](shop.step).send()
+        await shop.revoke(result.parent.parent.id)
+        assert 3 * ["REVOKED"] == await shop.states(result)
+
+
+async def test_a_wait_ends_soon_after_its_call_has_expired(shop):
+    async with shop.open():
+        for call in shop.step("a"), shop.step("a") | shop.step("b"):
+            next(iter(getattr(call, "tasks", [call]))).set(expires=70)
+            result = await call.send()
+            with trio.move_on_after(70) as early:
+                await result
+            assert early.cancelled_caught
+            with trio.fail_after(5), pytest.raises(TaskRevokedError, match="expired"):
+                await result
+
+
+async def test_the_callers_polls_see_the_expiry(shop):
+    async with shop.open():
+        result = await shop.step("a").set(expires=3).send()
+        await trio.sleep(5)
+        result.ready()
+        await trio.sleep(1)
+        assert "REVOKED" == result.state
+
+
+async def test_the_page_ends_an_expired_call_for_all_readers(shop):
+    async with shop.open():
+        result = await (shop.step("a").set(expires=3) | shop.step("b")).send()
+        assert "PENDING" == (await shop.show(result))["state"]
+        await trio.sleep(5)
+        shown = await shop.show(result)
+        assert ("REVOKED", None) == (shown["state"], shown["waits_for"])
+        assert 2 * ["REVOKED"] == await shop.states(result)
+
+
+async def test_a_later_worker_still_does_its_part(shop):
+    expired = []
+
+    def on_revoked(request, **_):
+        expired.append(request.id)
+
+    signals.task_revoked.connect(on_revoked)
+    job = chord([shop.step("a").set(expires=3), shop.step("b")], shop.step("c"))
+    async with shop.open():
+        result = await job.on_error(shop.step("errback")).send()
+        with trio.fail_after(LONG_S), pytest.raises(ChordError, match="expired"):
+            await shop.app.AsyncResult(result.id)
+        async with shop.worker("idle"):
+            await trio.sleep(5)
+        assert ["b", "errback"] == sorted(shop.ran)
+        assert [result.parent[0].id] == expired
+
+
+@pytest.mark.parametrize("is_chain", [False, True])
+async def test_an_expired_call_does_not_end_a_later_one_with_its_id(shop, is_chain):
+    def call(name, **options):
+        first = shop.step(name).set(**options)
+        return (first | shop.step(name) if is_chain else first).set(task_id="order-7")
+
+    async with shop.open():
+        await call("early", expires=1).send()
+        later = await call("late").send()
+        await trio.sleep(5)
+        assert "PENDING" == (await shop.show(later))["state"]
