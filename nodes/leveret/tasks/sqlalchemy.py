@@ -136,7 +136,7 @@ class Outbox:
         self._with_calls: dict[Database, None] = {}
         self._committing: list[tuple[Any, int, Database]] = []
         self._awaiting_commit = WeakKeyDictionary[Connection, list[tuple[Uncommitted, Database]]]()
-        """The ordered calls of sessions whose outer transaction is still open."""
+        """The calls of sessions whose outer transaction is still open."""
         self._checked_dialects = WeakSet[object]()
         self._lock = threading.Lock()
         self._unfinished: dict[str, None] = {}
@@ -328,8 +328,7 @@ class Outbox:
     def _await_outer_commit(self, inserted: _Inserted) -> None:
         _, _, call, connection, database = inserted
         draft = call.draft
-        if call.groups:
-            self._awaiting_commit.setdefault(connection, []).append((call, database))
+        self._awaiting_commit.setdefault(connection, []).append((call, database))
         self._sending_database(database).sender.adopt([draft] if draft else [])
         if connection not in database.awaited_connections:
             database.awaited_connections.add(connection)
@@ -347,6 +346,11 @@ class Outbox:
                 self._committing.append(committing)
                 self._relay.wake()
 
+            def on_rollback(connection: Connection, *_: object) -> None:
+                self._awaiting_commit.pop(connection, None)
+
+            event.listen(connection, "rollback", on_rollback)
+            event.listen(connection, "rollback_twophase", on_rollback)
             event.listen(connection, "commit", on_commit)
             event.listen(connection, "commit_twophase", on_commit)
 

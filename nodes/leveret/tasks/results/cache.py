@@ -62,6 +62,12 @@ class ResultPin:
     """Whether this program may have yet to send the call, so the broker needn't know it."""
 
 
+class OpenTransaction:
+    """A token that exists while the transaction of an outbox's call may still commit."""
+
+    __slots__ = ("__weakref__",)
+
+
 def discarded_error(task_id: str) -> BackendGetMetaError:
     """Return the error for an evicted result that can't be read again."""
     return BackendGetMetaError(
@@ -171,6 +177,7 @@ class ResultCache:
         self._metas: OrderedDict[str, TaskMeta] = OrderedDict()
         self._waiters: dict[str, dict[Future[TaskMeta], Listener | None]] = {}
         self._pins: WeakValueDictionary[str, ResultPin] = WeakValueDictionary()
+        self._uncommitted: WeakValueDictionary[str, OpenTransaction] = WeakValueDictionary()
         self._evicted_ids: OrderedDict[str, None] = OrderedDict()
         """The IDs of finished tasks whose results were evicted."""
         self._newest_evicted = -1
@@ -200,10 +207,16 @@ class ResultCache:
             token.is_expected = True
         return tokens
 
+    def expect_commit(self, task_ids: Iterable[str]) -> OpenTransaction:
+        """Note that these calls may reach an outbox, for as long as the token is referenced."""
+        token = OpenTransaction()
+        self._uncommitted.update(dict.fromkeys(task_ids, token))
+        return token
+
     def is_expected(self, task_id: str) -> bool:
-        """Return whether `expect` still applies to a call."""
+        """Return whether `expect` or `expect_commit` still applies to a call."""
         token = self._pins.get(task_id)
-        return token is not None and token.is_expected
+        return (token is not None and token.is_expected) or task_id in self._uncommitted
 
     def stop_expecting(self, task_id: str) -> None:
         """Undo `expect`, because the broker has had the call."""

@@ -325,6 +325,6 @@ class Wait:
         if not self._left_s:
             raise UnknownCall(
                 f"no queue, worker or result has the task {self._task_id}. Either its result has "
-                "expired or was not stored, or the task was lost or never sent. To keep results "
-                "for longer, raise result_expires"
+                "expired or was not stored, or the task was lost, rolled back or never sent. To "
+                "keep results for longer, raise result_expires"
             )

@@ -48,7 +48,7 @@ from leveret.tasks.sending.labels import inherit_labels
 from leveret.tasks.sending.message_builder import send_after_publish
 from leveret.tasks.sending.option_checks import check_options
 from leveret.tasks.sending.own_ids import note_call_time
-from leveret.tasks.sending.planner import freeze
+from leveret.tasks.sending.planner import freeze_incrementally, run_to_end
 from leveret.tasks.sending.signature import Signature, signature
 from leveret.tasks.sending.unique import UniqueKey
 from leveret.tasks.signals import Handler, after_task_publish
@@ -63,6 +63,7 @@ from .table import Skipped, Wanted
 
 if TYPE_CHECKING:
     from leveret.tasks import App
+    from leveret.tasks.results.cache import OpenTransaction
 
 MESSAGES_KEY: Final = "leveret_messages"
 DRAFT_KEY: Final = "leveret_draft"
@@ -117,12 +118,14 @@ class Uncommitted(NamedTuple):
     numbers: the numbers of the calls whose IDs may be in use, by ID.
     id: the ID in the row's text.
     groups: the call's ordered groups.
+    transaction: keeps the waits for the call going, although nobody else knows of it yet.
     """
 
     draft: Draft | None
     numbers: Mapping[str, int]
     id: str
     groups: frozenset[str]
+    transaction: OpenTransaction
 
     def hide_earlier_results(self, app: App) -> None:
         """Make this process wait for the committed calls' results, even before they are sent."""
@@ -237,7 +240,7 @@ def serialize_call(
             call.options.update(root_id=parent.root_id, parent_id=parent.id)
     inherit_labels(call, destination_for(app).labels())
     chosen_ids = {id_text(one.id) for one in leaf_tasks(call) if one.id}
-    result = freeze(call, app, None)
+    result = run_to_end(freeze_incrementally(call, app, None))
     if result is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
     note_call_time(app, call)  # the messages of a draft are built again later
@@ -274,7 +277,8 @@ def serialize_call(
         stored[RESERVED_KEY] = process_tag()
         draft = own_drafts[stored[ID_KEY]] = Draft(deepcopy(call))
     _keep_context(stored[ID_KEY], batch)
-    uncommitted = Uncommitted(draft, batch.own_ids or {}, stored[ID_KEY], groups)
+    transaction = app._results.cache.expect_commit(result._ids_with_parents())
+    uncommitted = Uncommitted(draft, batch.own_ids or {}, stored[ID_KEY], groups, transaction)
     return with_start_checks(result, batch.messages, chosen_ids), json.dumps(stored), uncommitted
 
 
