@@ -18,12 +18,16 @@ import msgspec
 from leveret.amqp import Properties
 
 from .results import CALL_NUMBER_HEADER, FILTER_VALUE_HEADER, NOT_A_TASK_HEADER, STATE_HEADER
+from .states import IGNORED
 
 OUTPUT: Final = "OUTPUT"
 LOG: Final = "LOG"
 CLOSED: Final = "CLOSED"
 """The kind of the empty batch that ends a record, if its call stores no result."""
 KINDS: Final = OUTPUT, LOG, CLOSED
+HANDED_OVER: Final = "HANDED_OVER"
+"""Marks a call that has raised `Ignore` before any entry. It is no batch, and ends nothing, because
+another call may go on under the same ID."""
 
 KEY_PREFIX: Final = b"celery.record/"
 OWNER_HEADER: Final = "told-record-of"
@@ -212,6 +216,11 @@ def encode_batch(
         content_type=CONTENT_TYPE, correlation_id=key, delivery_mode=2, headers=headers
     )
     return properties, msgspec.msgpack.encode(batch.entries)
+
+
+def has_raised_ignore(headers: Mapping[str, object]) -> bool:
+    """Return whether a record's last message says that its call leaves the result to a program."""
+    return headers.get(_END_STATE_HEADER) == IGNORED
 
 
 def decode_batch(headers: Mapping[str, object], body: bytes, offset: int) -> EntryBatch | None:

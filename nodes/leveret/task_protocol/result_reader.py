@@ -78,9 +78,10 @@ class Report(NamedTuple):
         """Whether a reader that has skipped to this record must look for an earlier end.
 
         Leveret's workers stop reporting progress once a call has ended, but Celery's don't. And an
-        earlier call with the same ID may still be running.
+        earlier call with the same ID may still be running, and PENDING may come late.
         """
-        return self.is_final or self.is_reusable or self.reopens or bool(self.call_number)
+        may_be_late = self.is_reusable or self.reopens or self.state == states.PENDING
+        return self.is_final or may_be_late or bool(self.call_number)
 
     def begins_call(self, old: Report) -> bool:
         """Return whether this record is of a later call than `old`.

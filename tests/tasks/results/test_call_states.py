@@ -377,3 +377,65 @@ async def test_a_wait_outlasts_a_task_that_leaves_its_result_to_a_program(app, e
         async with connect(here.cluster.url) as one, one.channel() as channel:
             await channel.publish(stored.body, RESULT_STREAM, properties=stored.properties)
         assert 7 == await result
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize("emits", [False, True])
+@pytest.mark.parametrize("delay_s", [0, 80])
+@pytest.mark.parametrize("task_id", [None, "order-7"])
+async def test_a_result_that_another_task_stores_counts(
+    app, leveret_worker, task_id, delay_s, emits
+):
+    @app.task(name="finish", bind=True)
+    def finish(task, id_):
+        task.update_state(task_id=id_, state="SUCCESS", meta=7)
+
+    @app.task(name="hand_over", bind=True)
+    async def hand_over(task):
+        if emits:
+            task.emit("handed over")
+        await finish.s(task.request.id).set(countdown=delay_s).send()
+        await trio.sleep(3)
+        raise Ignore
+
+    async with leveret_worker(app):
+        result = await hand_over.s().set(task_id=task_id).send()
+        await trio.sleep(5)
+        with trio.fail_after(LONG_S):
+            assert 7 == await result
+        assert "SUCCESS" == (await app._results.poll_async(result.id)).status
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize("delay_s", [0, 10])
+async def test_a_call_that_takes_over_an_id_keeps_its_output(app, leveret_worker, delay_s):
+    @app.task(name="real", bind=True)
+    async def real(task):
+        task.emit("a")
+        await trio.sleep(5)
+        task.emit("b")
+
+    @app.task(name="hand_over", bind=True, track_started=True)
+    async def hand_over(task):
+        await real.s().set(task_id=task.request.id, countdown=delay_s).send()
+        await trio.sleep(1)
+        raise Ignore
+
+    async with leveret_worker(app):
+        result = await hand_over.send()
+        for _ in "while it runs", "later":
+            assert ["a", "b"] == [entry.value for entry in await drain(result.output())]
+
+
+@pytest.mark.usefixtures("_virtual_time")
+async def test_nothing_is_awaited_of_an_ignored_call_that_is_forgotten(app, leveret_worker):
+    @app.task(name="hand_over")
+    async def hand_over():
+        raise Ignore
+
+    async with leveret_worker(app):
+        result = await hand_over.send()
+        await trio.sleep(1)
+        result.forget()
+        with trio.fail_after(LONG_S), pytest.raises(UnknownCall):
+            await result

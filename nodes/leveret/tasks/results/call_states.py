@@ -128,6 +128,11 @@ class CallFinder:
                 )
             time.sleep(RETRY_DELAY_S)
 
+    def is_handed_over(self, task_id: str) -> bool:
+        """Return whether a call has raised `Ignore`, so that a program may store its result."""
+        find = partial(_find_ignored, numbers={task_id: 0})
+        return bool(self._transports.for_thread().run_operation(find))
+
     def pauses(self, task_id: str, *, blocks: bool) -> Iterator[float]:
         """After a wait's first pause, yield the further ones. End once nobody has the call."""
         for pause_s in self._pauses_of_searches(task_id, blocks=blocks):
@@ -206,13 +211,13 @@ class CallFinder:
                 self._results.cache.stop_expecting(id_)
         # A worker stores a state before it gives its call up, so this order misses neither.
         stored = await read_stored(channel, absent, newest=True)
-        begun = {
-            id_: own[-1].headers
-            for id_, own in stored.by_key.items()
-            if _needs_call(own[-1].headers)
-        }
-        lost = begun.keys() - await _find_ignored(channel, begun)
-        search.absent = set(absent).difference(stored.by_key) | lost
+        lost = dict.fromkeys(absent, 0)
+        for id_, own in stored.by_key.items():
+            if _needs_call(own[-1].headers):
+                lost[id_] = Report.from_headers(own[-1].headers).call_number
+            else:
+                del lost[id_]
+        search.absent = lost.keys() - await _find_ignored(channel, lost)
 
     def _is_all_sent(self) -> Generator[float, None, bool]:
         """Return whether no pipeline or outbox has any call. A row may hide the IDs in it."""
@@ -243,19 +248,16 @@ def _needs_call(headers: Mapping[str, object]) -> bool:
     return is_of_call and report.state in states.UNREADY_STATES | {states.SNOOZED}
 
 
-async def _find_ignored(
-    channel: OperationChannel, begun: Mapping[str, Mapping[str, object]]
-) -> set[str]:
+async def _find_ignored(channel: OperationChannel, numbers: Mapping[str, int]) -> set[str]:
     """Return the calls that have raised `Ignore`, and so leave their results to a program.
 
-    begun: the headers of each call's last state.
+    numbers: by ID, the call number of its last state, or 0.
     """
-    ids = {entries.record_key(id_): id_ for id_ in begun}
+    ids = {entries.record_key(id_): id_ for id_ in numbers}
     ignored = set()
     for key, own in (await read_stored(channel, list(ids), newest=True)).by_key.items():
-        last = entries.decode_batch(own[-1].headers, own[-1].body, 0)
-        number = Report.from_headers(begun[ids[key]]).call_number
-        if last and last.state == states.IGNORED and last.author.call_number >= number:
+        is_latest = Report.from_headers(own[-1].headers).call_number >= numbers[ids[key]]
+        if is_latest and entries.has_raised_ignore(own[-1].headers):
             ignored.add(ids[key])
     return ignored
 

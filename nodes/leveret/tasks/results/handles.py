@@ -148,7 +148,8 @@ class AsyncResult[T](ResultBase):
             return True
         if (found := finder.ask(self.id, self.app.conf.task_publish_timeout)) is None:
             return False
-        return found.presence == "found" or bool(self.app._results.read_reports(self.id))
+        is_known = found.presence == "found" or bool(self.app._results.read_reports(self.id))
+        return is_known or finder.is_handed_over(self.id)
 
     @property
     def waits_for(self) -> WaitReason | None:

@@ -14,7 +14,7 @@ from leveret.client import (
     PublishRefused,
 )
 from leveret.common.backoff import Backoff
-from leveret.task_protocol.entries import CLOSED, LOG, Author
+from leveret.task_protocol.entries import HANDED_OVER, LOG, Author
 from leveret.task_protocol.histories.names import is_history_queue
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.lifetimes import ABANDONED_S, NO_END_HEADER, keep_header
@@ -94,19 +94,18 @@ class CallPublisher:
         return place, partial(self._send_entries, attempt)
 
     async def mark_ignored(self, attempt: Attempt) -> None:
-        """Tell waits that a call isn't lost, although it leaves a state such as STARTED behind.
+        """Tell waits that a call isn't lost, although it has stored no result.
 
         The mark is no state, because that could hide a result which a program has just stored.
         """
         app = self._app
         request = attempt.request
-        may_have_state = (
-            attempt.claim.progress_count or attempt_number(request) or app.conf.task_track_called
-        )
+        is_read = not attempt.task.is_ignored(app.conf, request, states.SUCCESS)
         has_stream = app._results.destination(request.reply_to) == RESULT_STREAM
-        if may_have_state and has_stream and self.keeps_records:
+        if is_read and has_stream and self.keeps_records:
             place, send = self.record_of(attempt)
-            await send(place.messages(CLOSED, 0, [], state=states.IGNORED))
+            place = place._replace(lifetime={**place.lifetime, NO_END_HEADER: True})
+            await send(place.messages(HANDED_OVER, 0, [], state=states.IGNORED))
 
     async def replace_interrupted_output(self, attempt: Attempt, state: str) -> None:
         """Let a step's repeat after a crash replace the earlier output, even if it has none."""

@@ -273,7 +273,8 @@ class TaskFinalizer:
         # The next call with this ID hides the record only if it finds a state.
         conf = self._app.conf
         headers = {NO_END_HEADER: True, **keep_header(conf.result_expires)}
-        meta = TaskMeta(id_, call_number=number)
+        # With a number, it would replace a result that a program has stored in the task's place.
+        meta = TaskMeta(id_, call_number=0 if result.state == states.IGNORED else number)
         await record.mark_end(
             result.state,
             state_message(meta, RESULT_STREAM, id_, conf.result_serializer, run_headers=headers),
