@@ -501,6 +501,12 @@ class BasicRequestOk(Method, ids=(60, 1001), sender="server"):
     payload: LongStr
 
 
+class BasicKeyHeader(Method, ids=(60, 1002), sender="server"):
+    """Leveret's method basic.key-header. See `leveret.extensions.deduplication`."""
+
+    name: LongStr
+
+
 class ConfirmSelect(Method, ids=(85, 10), sender="client", synchronous=True):
     """The method confirm.select."""
 

@@ -1,9 +1,16 @@
-"""The limits of the name and the numbers by which a broker drops a publisher's duplicates."""
+"""The names, numbers and headers by which a broker drops duplicates."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
+
+KEY_HEADER: Final = b"x-deduplication-header"
+"""The header with a message's key, unless its queue names another."""
+KEY_HEADER_NOTICES: Final = "key_header_notices"
+"""The client property that asks for basic.key-header, which names such another header.
+
+A client that delays its acks needs it, so that no message overtakes the ack that frees its key."""
 
 PUBLISHER_ID_BYTES_MAX: Final = 128
 START_SEQUENCE_MAX: Final = (1 << 63) - 1

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from leveret.amqp.fields import Long, encode_table
+from leveret.broker.queues.ended_messages import EndedMessages
 from leveret.broker.queues.features import resolve_features
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.incoming import PublisherRange
@@ -28,6 +29,7 @@ pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 KEY = "x-deduplication-header"
 ON = {"x-message-deduplication": True}
+QUORUM = {"x-queue-type": "quorum"}
 FOR_A_MINUTE = {**ON, "x-cache-ttl": 60_000}
 
 
@@ -151,23 +153,79 @@ async def test_a_publish_right_after_the_end_of_its_predecessor_is_stored(
                         await send(channel, *"a"[:left])
 
 
-@pytest.mark.parametrize("name", [KEY, "order"])
-async def test_a_publish_after_an_acknowledgement_is_stored_although_many_follow(name: str) -> None:
+@pytest.mark.parametrize(("name", "way"), [(KEY, "get"), ("order", "get"), ("order", "consume")])
+async def test_a_publish_after_an_acknowledgement_is_stored_although_many_follow(
+    name: str, way: str
+) -> None:
     key = Properties(headers={name: 1})
     async with (
-        queue({**ON, KEY: name}) as channel,
-        channel._connection.channel(confirms=False) as hasty,
+        cluster(1) as nodes,
+        connect(nodes.url) as client,
+        client.channel() as channel,
+        connect(nodes.url) as stranger,  # It declares nothing.
+        stranger.channel() as reader,
+        stranger.channel(confirms=False) as hasty,
     ):
+        await channel.declare_queue("q", arguments={**ON, KEY: name})
         await channel.declare_queue("even")
         await channel.declare_queue("odd")
         await channel.publish(b"old", "q", properties=key)
-        await (await hasty.get("q")).ack()
+        if way == "get":
+            message = await reader.get("q")
+        else:
+            async with reader.consume("q") as messages:
+                message = await anext(messages)
+        await message.ack()
         await hasty.publish(b"a", "q", properties=key)
         for other in ("even", "odd") * 300:
             await hasty.publish(bytes(500), other)
         await trio.sleep(1)
 
         assert await drain(channel) == "a"
+
+
+@pytest.mark.parametrize("outcome", ["replaced", "reported", "expired", "failed"])
+async def test_a_publish_right_after_an_outcome_is_stored(outcome: str) -> None:
+    async with cluster(3) as nodes:
+        for url in nodes.urls:
+            async with connect(url) as client, client.channel() as channel:
+                await channel.declare_queue("q", arguments=ON)
+                await send(channel, "a")
+                tag = (await channel.get("q")).delivery_tag
+                arguments = {"x-delivery-tag": tag, "x-outcome": outcome}
+                await channel.declare_queue("amq.leveret.outcome", arguments=arguments)
+                channel._core.settlements.epoch.mark_settled(tag)
+                await send(channel, "a")
+
+                assert await drain(channel) == "a"
+
+
+@pytest.mark.parametrize("limit", ["x-delivery-limit", "x-acquired-limit"])
+async def test_only_a_return_beyond_the_limit_frees_the_key(limit: str) -> None:
+    async with cluster(3) as nodes:
+        for url in nodes.urls:
+            async with connect(url) as client, client.channel() as channel:
+                await channel.declare_queue("q", arguments=ON | QUORUM | {limit: 2})
+                await send(channel, "old")
+                for body in "early", None, "new":
+                    await (await channel.get("q")).reject(requeue=True)
+                    if body:
+                        key = Properties(headers={KEY: "old"})
+                        await channel.publish(body.encode(), "q", properties=key)
+                    await trio.sleep(1)
+
+                assert await drain(channel) == "new"
+
+
+def test_ended_messages_are_forgotten_only_after_their_removal() -> None:
+    machine = ShardMachine()
+    machine.apply(1, 0, bytes(commands.enqueue(1, [b"message"] * 5_000)), 0)
+    machine.apply(2, 0, commands.settle(1, [(2, 100)]), 0)
+    ended = EndedMessages()
+    ended.add(range(1, 5_002), machine.queues[1], are_dropped=False)
+    ended.add([5_002], machine.queues[1], are_dropped=True)
+
+    assert ended.split() == ([1, *range(101, 5_002)], [5_002])
 
 
 @pytest.mark.parametrize(("ending", "is_requeued"), [("ack", 0), ("reject", 0), ("nack", 1)])

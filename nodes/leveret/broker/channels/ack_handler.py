@@ -50,7 +50,7 @@ _source_of = attrgetter("uid", "consumer")
 _sequence_of = attrgetter("sequence")
 _uid_of = attrgetter("uid")
 _consumer_of = attrgetter("consumer")
-_has_key = attrgetter("consumer.has_keys")
+_has_key = attrgetter("consumer.key_header")
 
 
 def _by_consumer(messages: Iterable[UnackedMessage]) -> dict[LocalConsumer, list[int]]:
@@ -309,7 +309,7 @@ class AckHandler:
                 queues[uid].acknowledged += len(sequences)
                 if consumer.stream is None:
                     pending.setdefault(uid, []).extend(sequences)
-                    if consumer.has_keys:  # Later publishes may overtake the next flush.
+                    if consumer.key_header:  # Later publishes may overtake the next flush.
                         send_to_queue(self._connection, uid, EndKeys(sequences, are_dropped=False))
                 else:
                     _, stream_acks = self._pending_stream_acks.setdefault(consumer, (uid, []))

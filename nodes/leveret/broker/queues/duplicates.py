@@ -5,6 +5,7 @@ Where in doubt, a message gets in: a duplicate is better than a loss.
 
 from __future__ import annotations
 
+import math
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
@@ -20,10 +21,7 @@ from leveret.extensions.parts import (
     PARTS_HEADER,
 )
 
-from . import protocol
 from .dead_letters import DeadLetterCopy
-from .messages import Settle
-from .replicated.balance import is_drop
 from .replicated.seen_keys import MessageKey
 
 if TYPE_CHECKING:
@@ -32,7 +30,7 @@ if TYPE_CHECKING:
     from leveret.broker.publishing.batch import PublishBatch
 
     from .features import QueueFeatures
-    from .interfaces import QueueActorState
+    from .replicated.state import QueueState
 
 DIGEST_BYTES: Final = 16
 _TTL_HEADER: Final = b"x-cache-ttl"
@@ -101,24 +99,18 @@ def _read_count(header: bytes, name: bytes) -> int | None:
     return None
 
 
-def take_released(
-    actor_state: QueueActorState, mailbox: Iterable[object]
-) -> tuple[list[int], list[int]]:
-    """Return the messages that this node's consumers have finished, and those they have dropped.
+def on_last_delivery(
+    sequences: Iterable[int], state: QueueState, features: QueueFeatures, *, lag: int
+) -> list[int]:
+    """Return the messages that a limit may drop if they return.
 
-    Their removals may reach the log after a publish that the client sent later. So the publish
-    frees their keys itself. Removing them first instead could lose a message whose copy it is.
+    lag: how many returns of a message `state` may have missed.
     """
-    finished: list[int] = []
-    dropped: list[int] = []
-    for removal_code, sequences in actor_state.pending_removals.items():
-        (dropped if is_drop(removal_code) else finished).extend(sequences)
-    for message in mailbox:
-        if isinstance(message, Settle):
-            finished += message.sequences
-        elif isinstance(message, protocol.Reject):
-            dropped += message.sequences
-    for sequence, is_dropped in actor_state.left_to_leader or ():
-        (dropped if is_dropped else finished).append(sequence)
-    actor_state.left_to_leader = None
-    return finished, dropped
+    failures_max = math.inf if features.delivery_limit is None else features.delivery_limit
+    returns_max = math.inf if features.acquired_limit is None else features.acquired_limit
+    return [
+        one
+        for one in sequences
+        if state.failure_count(one) + lag >= failures_max
+        or state.requeue_counts.get(one, 0) + lag >= returns_max
+    ]

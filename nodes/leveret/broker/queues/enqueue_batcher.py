@@ -19,7 +19,7 @@ from leveret.consensus import Command, Durability, UnknownReply
 from leveret.transport import Format
 
 from .dead_letters import DeadLetterCopy
-from .duplicates import read_keys, take_released
+from .duplicates import read_keys
 from .forwarding import ForwardingGate, keep_order
 from .group_headers import GROUP_HEADER_ENCODED, turns_groups_on
 from .interfaces import UNREACHABLE, removal_durability
@@ -368,6 +368,8 @@ class EnqueueBatcher:
         features = self.features
         assert features.deduplication is not None
         drops_head = features.overflow == "drop-head"
+        ended = self._actor_state.ended_messages
+        self._actor_state.ended_messages = None
         return commands.enqueue_unique(
             self._uid,
             records,
@@ -376,7 +378,7 @@ class EnqueueBatcher:
             keys=keys,
             keys_max=features.deduplication.keys_max,
             head_limit=(features.max_length, features.max_length_bytes) if drops_head else None,
-            released=take_released(self._actor_state, self._ref.peek()),
+            released=((), ()) if ended is None else ended.split(),
         )
 
     def _transient_durability(

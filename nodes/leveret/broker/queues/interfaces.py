@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from leveret.consensus import ClockCorrections, Command, Durability, LogDates
 
+from .ended_messages import EndedMessages
 from .features import DEFAULT_FEATURES
 
 if TYPE_CHECKING:
@@ -383,9 +384,8 @@ class QueueActorState:
         """The messages that a remote leader most recently delivered to local no-ack consumers.
 
         If that leader fails, this node removes them from the queue."""
-        self.left_to_leader: deque[tuple[int, bool]] | None = None
-        """For `duplicates.take_released`: the messages that local consumers have ended but whose
-        removal comes later or from the leader, and whether each is dropped."""
+        self.ended_messages: EndedMessages | None = None
+        """Those whose deduplication keys this node's next publish frees."""
         self.orphaned_dead_letters = 0
         """The number of dead letters still in flight from earlier leader terms of this node."""
 
@@ -394,12 +394,12 @@ class QueueActorState:
         """Whether this node may have held or settled a message."""
         return bool(self.last_request_number or self.last_led_term)
 
-    def record_left_to_leader(self, sequences: Iterable[int], *, are_dropped: bool) -> None:
+    def end_keys(
+        self, sequences: Iterable[int], state: QueueState | None, *, are_dropped: bool
+    ) -> None:
         """Let the next publish free these messages' deduplication keys."""
-        ended = self.left_to_leader = self.left_to_leader or deque()
-        for _ in range(len(ended) - RECENT_SEQUENCES_MAX):  # A large transaction needs all its own.
-            ended.popleft()
-        ended += ((sequence, are_dropped) for sequence in sequences)
+        self.ended_messages = self.ended_messages or EndedMessages()
+        self.ended_messages.add(sequences, state, are_dropped=are_dropped)
 
     def record_rejected(self, sequences: Iterable[int]) -> None:
         """Remember rejected messages for the next leader."""

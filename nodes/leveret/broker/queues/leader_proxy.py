@@ -135,7 +135,8 @@ class LeaderProxy:
         self._pending_requests[number] = request
         if not isinstance(request, _WITHOUT_CONSUMER):
             consumer = request.consumer
-            consumer.has_keys = self._actor_state.features.deduplication is not None
+            if (deduplication := self._actor_state.features.deduplication) is not None:
+                consumer.key_header = deduplication.header
             if isinstance(request, Attach):
                 self._attachments[consumer.number] = number
                 if consumer.reads_ahead and self._log.leader != self._node:
@@ -405,7 +406,8 @@ class LeaderProxy:
             if consumer.no_ack and self._log.is_durable and not self._log.is_leader:
                 self._actor_state.record_auto_acked(leader_message.sequences)
             if consumer.no_ack and self._actor_state.features.deduplication is not None:
-                self._actor_state.record_left_to_leader(leader_message.sequences, are_dropped=False)
+                state = self._log.queue_state(self._uid)
+                self._actor_state.end_keys(leader_message.sequences, state, are_dropped=False)
             required_record = 0
             if self._barrier.is_closed:
                 required_record = self._required_record(consumer, leader_message.sequences)

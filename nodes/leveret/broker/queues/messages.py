@@ -151,9 +151,9 @@ class LocalConsumer:
         "durability",
         "exclusive",
         "get_unacked_sequences",
-        "has_keys",
         "is_silent",
         "is_subscribed",
+        "key_header",
         "no_ack",
         "number",
         "pending_get",
@@ -196,8 +196,8 @@ class LocalConsumer:
         self.is_subscribed = tag is not None
         """Whether the consumer gets new deliveries. A cancelled one only holds unacknowledged
         messages."""
-        self.has_keys = False
-        """Whether its queue drops duplicates by a header. The queue sets this."""
+        self.key_header = b""
+        """The header by which its queue drops duplicates, if any. The queue sets this."""
         self.is_silent = False
         """Whether its client has stopped sending keep-alives."""
         self.durability = Durability.SYNCED

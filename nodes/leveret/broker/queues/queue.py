@@ -35,6 +35,7 @@ from . import protocol
 from .actions.action import LeaderAction, NotLeader
 from .actions.move import ResumeMove
 from .dead_letters import DeadLetter
+from .duplicates import on_last_delivery
 from .enqueue_batcher import EnqueueBatcher
 from .forwarding import has_room
 from .interfaces import QueueActorState, QueueContext, QueueLog
@@ -79,6 +80,8 @@ from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, REPLACED, REPOR
 from .replicated.ranges import split_for_peer_message
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from .replicated.state import QueueState
 
 QueueMessage = (
@@ -215,6 +218,8 @@ class QueueActor(Actor[QueueMessage]):
         if type(message) is Settle:
             removal_code = AUTO_ACKNOWLEDGED if message.is_automatic else ACKNOWLEDGED
             self._actor_state.pending_removals[removal_code] += message.sequences
+            if self._features.deduplication is not None:
+                self._end_keys(message.sequences, are_dropped=False)
             # Release the messages in the leader now. The removal might be applied only after
             # the consumer has detached, which would requeue them.
             queue_leader = self._current_leader()
@@ -303,6 +308,8 @@ class QueueActor(Actor[QueueMessage]):
                 if self._features.is_quorum or (retry and retry.type == "failed"):
                     self._send_in_parts(message)
             case protocol.Reject():
+                if self._features.deduplication is not None:
+                    self._end_keys(message.sequences, are_dropped=True)
                 self._reject(message)
                 self._proxy.deliver_buffered(message.consumer, message.sequences)
             case LeaderTimerFired():
@@ -316,6 +323,8 @@ class QueueActor(Actor[QueueMessage]):
             case protocol.Release():
                 self._proxy.release(message)
             case protocol.Requeue():
+                if self._features.deduplication is not None and message.delivered:
+                    self._end_keys_at_limit(message.sequences)
                 self._proxy.requeue(
                     message.consumer, message.sequences, delivered=message.delivered
                 )
@@ -330,6 +339,9 @@ class QueueActor(Actor[QueueMessage]):
                 | protocol.Fail()
                 | protocol.Reported()
             ):
+                if self._features.deduplication and not isinstance(message, protocol.Retry):
+                    are_dropped = isinstance(message, protocol.Expire | protocol.Fail)
+                    self._end_keys(message.sequences, are_dropped=are_dropped)
                 if isinstance(message, protocol.Replaced):
                     if message.sequences:
                         self._actor_state.pending_removals[REPLACED] += message.sequences
@@ -355,7 +367,7 @@ class QueueActor(Actor[QueueMessage]):
                         protocol.Suspend(message.consumer.number, session.has_short_grace)
                     )
             case EndKeys(sequences, are_dropped):
-                self._actor_state.record_left_to_leader(sequences, are_dropped=are_dropped)
+                self._end_keys(sequences, are_dropped=are_dropped)
             case protocol.SessionReported():
                 if not self._is_released:
                     self._proxy.report_session(message)
@@ -542,9 +554,18 @@ class QueueActor(Actor[QueueMessage]):
         else:
             if self._log.is_durable:
                 self._actor_state.record_rejected(message.sequences)
-            if features.deduplication is not None:
-                self._actor_state.record_left_to_leader(message.sequences, are_dropped=True)
             self._send_in_parts(message)
+
+    def _end_keys(self, sequences: Sequence[int], *, are_dropped: bool) -> None:
+        state = self._log.queue_state(self.uid)
+        self._actor_state.end_keys(sequences, state, are_dropped=are_dropped)
+
+    def _end_keys_at_limit(self, sequences: Sequence[int]) -> None:
+        """Free the keys of returning messages that the leader is about to drop."""
+        if (state := self._log.queue_state(self.uid)) is not None:
+            lag = 0 if self._log.is_leader else 1
+            if last := on_last_delivery(sequences, state, self._features, lag=lag):
+                self._end_keys(last, are_dropped=True)
 
     def _send_in_parts(self, body: protocol.ListsSequences, *, is_urgent: bool = True) -> None:
         for part in split_for_peer_message(body.sequences):

@@ -42,7 +42,7 @@ from .settlements import Settlements
 from .topology import Topology
 from .transaction import Transaction
 from .window import ConfirmWindow, Declaration, DeclaringPublish, PendingPublish, unroutable_error
-from .wire import KEY_HEADER, Wire
+from .wire import Wire
 
 log = logging.getLogger("leveret.client")
 
@@ -334,10 +334,6 @@ class ChannelCore:
         self._wire.write(self.number, call.sent_method, payload)
         if isinstance(call.method, spec.TxCommit | spec.TxRollback):
             self.transaction.pending_commit = call
-        elif isinstance(call.method, spec.QueueDeclare) and (
-            isinstance(name := call.method.arguments.get(KEY_HEADER), str)
-        ):
-            self._wire.key_headers.add(name.encode(errors="surrogateescape"))
 
     def _must_wait_for_cancel(self, method: Method) -> bool:
         """Return whether a method must wait until a cancelled consumer's messages are requeued.
@@ -599,6 +595,8 @@ class ChannelCore:
                 closing.succeed(None)
         elif isinstance(event, spec.ChannelFlow):
             self._wire.write(self.number, spec.ChannelFlowOk(active=event.active))
+        elif isinstance(event, spec.BasicKeyHeader):
+            self._wire.key_headers.add(event.name)
         elif not (
             isinstance(event, spec.QueueDeclareOk) and self.confirm_window.on_declared(event)
         ):

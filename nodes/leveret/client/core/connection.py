@@ -41,6 +41,7 @@ from leveret.client.errors import (
     copy_error,
 )
 from leveret.extensions import liveness
+from leveret.extensions.deduplication import KEY_HEADER_NOTICES
 from leveret.extensions.deletion_notices import CONTROL_CHANNEL, DELETION_NOTICES
 
 from .channel import CHANNEL_CLOSE, ChannelCore
@@ -578,6 +579,7 @@ class ConnectionCore:
             liveness.KEEP_ALIVES_STARTED: keep_alives.are_running,
             liveness.QUICK_TAKEOVER: self._allows_quick_takeover,
             DELETION_NOTICES: self.wire.is_robust,
+            KEY_HEADER_NOTICES: True,
             ALARM_RESERVE: login.uses_alarm_reserve,
         }
         try:

@@ -13,11 +13,10 @@ from leveret.amqp import ClientConnection, Delivery, Method, spec
 from leveret.amqp.frames import FRAME_OVERHEAD, encode_method
 from leveret.client.capabilities import Capabilities
 from leveret.client.errors import ClientError, ConnectionLost
+from leveret.extensions.deduplication import KEY_HEADER
 
 from .keep_alives import KeepAlives
 
-KEY_HEADER: Final = "x-deduplication-header"
-"""The header with a deduplication key, and the queue argument that names another."""
 MESSAGE_SIZE_MAX: Final = 512 * 1024 * 1024
 """The largest body that the client accepts, in bytes. No RabbitMQ version allows more."""
 
@@ -55,7 +54,7 @@ class Wire:
         """The name of the header to set in messages that are resent after a reconnect, or None."""
         self.ack_flushes: dict[int, Callable[[], None]] = {}
         """For each channel with unsent acks, the function that writes them."""
-        self.key_headers = {KEY_HEADER.encode()}
+        self.key_headers = {KEY_HEADER}
         """The headers that are known to hold a deduplication key."""
         self._is_writer_woken = False
 

@@ -38,6 +38,7 @@ from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
 from leveret.broker.stream_arguments import is_stream
+from leveret.extensions.deduplication import KEY_HEADER, KEY_HEADER_NOTICES
 from leveret.extensions.deletion_notices import EXCHANGE, QUEUE
 from leveret.extensions.requests import encode as encode_reply
 from leveret.extensions.resumption import SESSION_ARGUMENT
@@ -393,13 +394,20 @@ class Amqp091Channel(Channel):
             arguments=method.arguments,
             make_resumable=make_resumable,
         )
+        entry = self.consumers.get(tag)
+        if entry is not None and entry.consumer.key_header:
+            self._name_key_header(entry.consumer.key_header)
         if method.nowait:
             self.delivery_handler.start_deliveries(tag)
-        entry = self.consumers.get(tag)
         # An owner's number must be on disk, or the next owner could get it too.
         if entry is not None and entry.consumer.stream is None and entry.grant is None:
             self.reply_after_catalog()
         return partial(self._write_consume_ok, tag)
+
+    def _name_key_header(self, name: bytes) -> None:
+        is_wanted = self.connection.session.client_properties.get(KEY_HEADER_NOTICES) is True
+        if is_wanted and name != KEY_HEADER:
+            self._write(spec.BasicKeyHeader(name=name))
 
     def _make_resumable(self, argument: object, entry: ConsumerEntry) -> None:
         tag = entry.consumer.tag or ""
@@ -441,6 +449,8 @@ class Amqp091Channel(Channel):
         if result is None:
             return spec.BasicGetEmpty()
         tag, delivery = result
+        if not method.no_ack and (name := self.ack_handler.unacked[tag].consumer.key_header):
+            self._name_key_header(name)
         self.publish_handler.flush_responses()
         self.connection.out.append(
             encode_get_ok(
