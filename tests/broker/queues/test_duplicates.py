@@ -440,3 +440,14 @@ async def test_a_message_that_is_about_to_overflow_keeps_no_key(limit, keys, exp
         await trio.sleep(1)
 
         assert expected == await drain(channel)
+
+
+@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize("limit", [{"x-max-length": 2}, {"x-max-length-bytes": 2}])
+async def test_the_duplicate_of_a_held_message_pushes_out_no_other(limit, *, durable: bool) -> None:
+    async with queue({**ON, **limit}, durable=durable) as channel:
+        await send(channel, "a")
+        assert await channel.get("q")
+        await send(channel, *"bcdadca")
+
+        assert await drain(channel) == "c d"

@@ -593,7 +593,7 @@ class EnqueueBatcher:
             self.name_vhost()
 
         # No client waits for this. If it is lost with this node, the messages are redelivered.
-        has_limit = self.features.publish_limit is not None
+        has_limit = self.features.reports_exempt
         on_removed = leader.track_removal(sequences) if (leader and has_limit) else (lambda _: None)
         command = commands.drop(self._uid, to_ranges(sequences), removal_code, trash_vhost)
         state = self._log.queue_state(self._uid)

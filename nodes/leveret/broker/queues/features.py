@@ -159,6 +159,8 @@ class QueueFeatures:
     """Whether the oldest messages are dropped when the queue is over its limit."""
     publish_limit: LengthLimit | None = field(init=False, compare=False, repr=False)
     """The limit at which the queue refuses publishes, or None if it never does."""
+    reports_exempt: bool = field(init=False, compare=False, repr=False)
+    """Whether the replicas need to know how many messages don't count toward the limit."""
     needs_message_attributes: bool = field(init=False, compare=False, repr=False)
     """Whether every message needs stored attributes (TTL, priority, size), even if it sets none."""
 
@@ -182,6 +184,7 @@ class QueueFeatures:
             count, size = map(stricter_limit, self.bound, publish_limit or (None, None))
             publish_limit = count, size
         derive("publish_limit", publish_limit)
+        derive("reports_exempt", bool(publish_limit or (is_limited and self.deduplication)))
         derive("needs_message_attributes", looks_into_messages)
 
     @property

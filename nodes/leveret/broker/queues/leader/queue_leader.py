@@ -549,7 +549,10 @@ class QueueLeader(Leader):
             return
         if not features.drops_head:
             settler.update_limit_exemption(self.dispatcher.idle_credit())
-        elif excess := self._overflow.withdraw_excess():
+            return
+        if features.deduplication is not None:  # Before the drop, so that the excess isn't exempt.
+            settler.update_limit_exemption(0)
+        if excess := self._overflow.withdraw_excess():
             settler.dead_letter_or_drop(excess, "maxlen")
             if self._overflow.has_more_excess:
                 self.schedule_flush()

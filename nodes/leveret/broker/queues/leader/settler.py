@@ -160,7 +160,7 @@ class Settler:
         done = (
             self._messages.mark_removing(ranges) if removal_code == AUTO_ACKNOWLEDGED else _ignore
         )
-        if features.publish_limit is not None:
+        if features.reports_exempt:
             done = self.limit_exemption.track_removal(sequences, done)
         self._log.submit(command, done, durability or features.durability)
 
@@ -176,7 +176,7 @@ class Settler:
 
     def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
         """Note that the next command removes these messages. Return the callback for its reply."""
-        if self._messages.features.publish_limit is None:
+        if not self._messages.features.reports_exempt:
             return _ignore
         return self.limit_exemption.track_removal(sequences, _ignore)
 

@@ -702,7 +702,7 @@ class MessageTracker:
         Return their ranges for `mark_removing`, or None if each must be withdrawn separately.
         """
         features = self.features
-        if not sequences or features.publish_limit or features.max_length_bytes is not None:
+        if not sequences or features.reports_exempt or features.max_length_bytes is not None:
             return None
         if self._ready_retries and not self._ready_retries.isdisjoint(sequences):
             return None

@@ -187,9 +187,9 @@ class IncomingMessages:
     def _may_overflow(self, queue: QueueState, sequence: int) -> bool:
         """Return whether a message may be among those that exceed a `drop-head` limit."""
         count_max, bytes_max = self.head_limit or (None, None)
-        if bytes_max is not None and queue.body_bytes > bytes_max:
+        if bytes_max is not None and queue.body_bytes - queue.exempt_bytes > bytes_max:
             return True
-        if count_max is None or queue.live_count <= count_max:
+        if count_max is None or queue.live_count - queue.exempt_count <= count_max:
             return False
         newer_count = queue.next_sequence - sequence - 1
         return newer_count >= count_max or "priority" in queue.attribute_names
