@@ -89,3 +89,16 @@ async def test_a_result_that_returns_to_the_source_is_no_duplicate_of_its_input(
         await publish(here, b'["in","out",1]', headers={KEY: "k"})
 
         assert [b"[1]"] == await bodies(here, "out", 1)
+
+
+async def test_each_processor_has_its_own_keys(leveret_drops) -> None:
+    leveret_drops.expect("duplicate", "out")
+    async with lab(queues=("a", "b")) as here:
+        await declare(here, "out", **{"x-cache-ttl": 60_000})
+        for name in "a", "b":
+            await here.set(name, type="transform", src_queue=name, dest_queue="out")
+        async with here.client.channel() as channel:
+            for queue in "a", "a", "b":
+                await channel.publish(b"", queue, headers={KEY: "k"})
+
+        await here.take("out", 2)

@@ -18,6 +18,7 @@ import trio
 from leveret.actors import ActorStopped, tell
 from leveret.broker.channels.in_process import InProcessChannel, PublishResult
 from leveret.broker.labels import MessageLabels
+from leveret.broker.publishing.publisher_sequence import PROCESSOR_PREFIX
 from leveret.broker.queues.messages import (
     Deliver,
     ExclusiveUseConflict,
@@ -92,7 +93,7 @@ class ProcessorActor(InProcessChannel):
 
         nursery: runs the processor's async work, and is cancelled when the processor stops.
         """
-        super().__init__(context.broker, context.vhost, f'processor "{context.name}"')
+        super().__init__(context.broker, context.vhost, f'{PROCESSOR_PREFIX} "{context.name}"')
         self.context = context
         self.stats = stats
         self._trace_recorder = context.broker.recorder

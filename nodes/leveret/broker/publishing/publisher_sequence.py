@@ -18,7 +18,9 @@ from leveret.extensions.deduplication import (
 )
 
 PROCESSOR_PREFIX: Final = "processor"
-"""The first word of a processor's publisher IDs. The third is its source queue's UID."""
+"""The first word of a processor's channel name, and of its publisher IDs.
+
+The third word of such an ID is its source queue's UID."""
 _PREFIX: Final = "publisher="
 _OUT_OF_BAND_PATTERN: Final = re.compile(r"publisher=(?P<id>\S+) after=(?P<after>[0-9]{1,19})")
 

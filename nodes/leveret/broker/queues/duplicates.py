@@ -13,6 +13,7 @@ from leveret.amqp.content_header import find_header
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Timestamp, decode_value
+from leveret.broker.publishing.publisher_sequence import PROCESSOR_PREFIX
 from leveret.broker.routing.delays import DURATION_MAX_MS
 from leveret.extensions.parts import (
     OWN_HEADERS_HEADER,
@@ -48,15 +49,20 @@ def read_keys(
             or (isinstance(batch, DeadLetterCopy) and batch.is_returning_to(uid))
             or (numbering is not None and numbering.is_processor_of(uid))
         )
+        # Several processors may each make a result from one message, and inherit its key.
+        sender = batch.sender.connection
+        scope = sender.encode(errors="replace") if sender.startswith(PROCESSOR_PREFIX) else b""
         for record in batch.records:
             try:
-                keys.append(_read_key(Record(record).header, features, is_repeat=is_repeat))
+                keys.append(_read_key(Record(record).header, features, scope, is_repeat=is_repeat))
             except AmqpError:
                 keys.append(None)  # a malformed table has no key
     return keys
 
 
-def _read_key(header: bytes, features: QueueFeatures, *, is_repeat: bool) -> MessageKey | None:
+def _read_key(
+    header: bytes, features: QueueFeatures, scope: bytes, *, is_repeat: bool
+) -> MessageKey | None:
     settings = features.deduplication
     assert settings is not None
     encoded = find_header(header, settings.header)
@@ -78,7 +84,8 @@ def _read_key(header: bytes, features: QueueFeatures, *, is_repeat: bool) -> Mes
     )
     if is_repeat and ttl_ms is not None:
         return None  # The key's time runs from the first message.
-    return MessageKey(blake2b(encoded, digest_size=DIGEST_BYTES).digest(), ttl_ms, is_repeat)
+    digest = blake2b(scope + encoded, digest_size=DIGEST_BYTES).digest()
+    return MessageKey(digest, ttl_ms, is_repeat)
 
 
 def _is_own_header(header: bytes, name: bytes) -> bool:
