@@ -207,6 +207,18 @@ class Calls(RuleBasedStateMachine):
                 self.check_model()
 
 
+class CallsWithOutages(Calls):
+    """A class of its own, because another rule changes the steps of every seed."""
+
+    @rule(rest=tasks, way=st.sampled_from(["purge_queue", "delete_queue", "DELETE contents"]))
+    def outlast_grace_period(self, rest, way):
+        if "celery" not in self.world.workers:
+            self.run(self.world.start_worker, "celery")
+        self.run(self.world.send, ("chain", [Task(work_s=2), rest]))
+        self.run(trio.sleep, 1)
+        self.run(self.world.remove_during_outage, "celery", way)
+
+
 def check(seeds, *, example_count=1, shrinks=False, make_machine=Calls):
     """Raise if an example of one of the seeds breaks a rule."""
     settings = hypothesis.settings(
@@ -225,11 +237,11 @@ def check(seeds, *, example_count=1, shrinks=False, make_machine=Calls):
             run_state_machine_as_test(seeded, settings=settings)
 
 
-def find_broken_rules(seed):
+def find_broken_rules(seed, machine=Calls):
     """Play a seed's first example to its end. After an error, Hypothesis would play it again."""
     broken = set()
 
-    class Lenient(Calls):
+    class Lenient(machine):
         def check_model(self):
             broken.update(self.world.model.problems)
 

@@ -136,6 +136,8 @@ class Model:
         self.require(is_due, "a call waits for its predecessors", call)
         is_unknown = UNKNOWN in call.answers.values() and not call.may_be_replaced
         self.require(not is_unknown, "a call that was unknown never runs", call)
+        is_revoked = REVOKED in call.answers.values() and not call.may_be_replaced
+        self.require(not is_revoked, "nothing starts after it was shown as revoked", call)
         if not any(one.may_repeat for one in (call, *call.ancestors)):
             self.require(call.starts[step] == 1, "a call runs once", call)
             self.require(call.ended_s is None, "nothing starts after its final state", call)

@@ -342,6 +342,19 @@ class World:
                 call.may_be_lost |= call.has_lost_queue
         getattr(self.workers.pop(queue), way)()
 
+    async def remove_during_outage(self, queue, way):
+        """Remove a queue's calls once its worker, which is cut off, has lost them."""
+        self.model.note(f"the worker of {queue} is cut off")
+        for call in self.calls_of(queue):
+            call.may_repeat = True
+            call.may_be_lost |= call.has_lost_queue
+        come_back = self.workers[queue].cut_off()
+        await trio.sleep(TAKEOVER_S)
+        await self.remove(queue, way)
+        await trio.sleep(1)
+        come_back()
+        await trio.sleep(TAKEOVER_S)
+
     async def restart_node(self, node, way, turns):
         """Restart a node after some turns of the loop, and so in the middle of the next action."""
 

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
-from tests.tasks.endings.machine import check, find_broken_rules
+from tests.tasks.endings.machine import CallsWithOutages, check, find_broken_rules
 from tests.tasks.kills import in_new_process
 
 pytestmark = pytest.mark.slow
@@ -80,3 +80,16 @@ def test_a_planted_mistake_is_found(name):
 
     with source_edits_applied([edit]):
         assert any(rule in find_broken_rules(seed) for seed in seeds)
+
+
+def test_calls_follow_the_model_if_a_worker_outlasts_its_grace_period():
+    in_new_process(partial(check, [7], make_machine=CallsWithOutages))
+
+
+def test_a_late_worker_that_goes_on_is_found():
+    method = "leveret.tasks.worker.ownership.owner:TaskOwnership.has_ended_with_queue"
+    rule = "nothing starts after it was shown as revoked"
+
+    with source_edits_applied([SourceEdit(method, "not delivery.is_settled", "False")]):
+        seeds = range(7, 7 + SEEDS_MAX)
+        assert any(rule in find_broken_rules(seed, CallsWithOutages) for seed in seeds)
