@@ -1,5 +1,7 @@
 """Spans from a call to the end of all that comes of it."""
 
+from collections import Counter
+
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -44,7 +46,7 @@ async def test_a_chain_with_a_retry_is_one_trace(app, leveret_worker, tracing, a
         (span.name, spans[span.parent.span_id].name if span.parent else None) for span in ended()
     ]
     assert 1 == len({span.context.trace_id for span in ended()})
-    assert [
+    expected = [
         ("apply_async/fetch", "request"),
         ("request", None),
         ("apply_async/fetch", "run/fetch"),
@@ -53,7 +55,8 @@ async def test_a_chain_with_a_retry_is_one_trace(app, leveret_worker, tracing, a
         ("apply_async/add", "run/fetch"),
         ("inside", "run/add"),
         ("run/add", "apply_async/add"),
-    ] == above
+    ]
+    assert Counter(expected) == Counter(above)  # A task may run before its sender has a confirm.
 
 
 async def test_a_failure_is_an_error_of_its_span(app, leveret_worker, tracing):
