@@ -312,6 +312,11 @@ class BrokerServices:
         # The router calls `dict` for the headers, and so gets none.
         return () if router is None else router.route(routing_key, dict)
 
+    @property
+    def shown_queue_type(self) -> str:
+        """The type that a new queue gets if neither it nor its virtual host names one."""
+        return "classic" if self.default_queue_type == "none" else self.default_queue_type
+
     def _routing_reasons(self, vhost: str, batch: PublishBatch) -> Mapping[str, str]:
         """Return, for each destination queue of `batch`, the bindings that route it there."""
         router = self.routers.router(vhost, batch.exchange)

@@ -119,7 +119,7 @@ async def put_vhost(
     known = (await read_catalog(call.context)).vhost(vhost)
     # Without a default type, a virtual host shows the node's, and older brokers show "undefined".
     if default_queue_type == "undefined" or (
-        default_queue_type == _node_queue_type(call) == "classic"
+        default_queue_type == call.context.services.shown_queue_type == "classic"
         and known is not None
         and not known.default_queue_type
     ):
@@ -318,7 +318,7 @@ def _vhost_json(
     metadata = {
         "description": vhost.description,
         "tags": vhost.tags,
-        "default_queue_type": vhost.default_queue_type or _node_queue_type(call),
+        "default_queue_type": vhost.default_queue_type or call.context.services.shown_queue_type,
     }
     return {
         "cluster_state": {
@@ -334,10 +334,6 @@ def _vhost_json(
         "tracing": vhost.tracing,
         "protected_from_deletion": vhost.protected_from_deletion,
     }
-
-
-def _node_queue_type(call: ApiCall) -> str:
-    return call.context.services.default_queue_type.replace("none", "classic")
 
 
 def _check_queue_type(queue_type: str | None) -> None:

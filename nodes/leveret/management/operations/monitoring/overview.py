@@ -294,7 +294,7 @@ async def show_overview(call: ApiCall) -> JsonObject:
         "disable_stats": False,
         "enable_queue_totals": False,
         "is_op_policy_updating_enabled": True,
-        "default_queue_type": config.node.default_queue_type.replace("none", "classic"),
+        "default_queue_type": call.context.services.shown_queue_type,
         "statistics_db_event_queue": 0,
         "cluster_tags": {},
         "node_tags": {},
