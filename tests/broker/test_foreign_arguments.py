@@ -135,11 +135,31 @@ async def test_the_options_of_deduplication_are_named_while_it_is_off(autojump_c
             assert expected == shown.get("ignored_arguments")
 
 
+async def test_a_placement_tag_is_named(autojump_clock, caplog):
+    policy = {
+        "name": "p",
+        "vhost": "/",
+        "pattern": "a",
+        "definition": {"member-placement-tag": "z"},
+    }
+    async with managed() as here:
+        report = await here.api.call(
+            "POST", "/api/definitions", {"policies": [policy]}, report="true"
+        )
+        await put(here.api, "queues/%2F/a")
+        await put(here.api, "queues/%2F/b", arguments={"x-member-placement-tag": "z"})
+        shown = [await here.api.get(f"/api/queues/%2F/{name}") for name in "ab"]
+
+    assert [["x-member-placement-tag"]] * 2 == [one["ignored_arguments"] for one in shown]
+    assert ["member-placement-tag"] == [one.split()[2] for one in report.json["left_out"]]
+    assert "'x-member-placement-tag' of queue 'b'" in caplog.text
+
+
 async def test_a_setting_that_lacks_its_companion_is_named(autojump_clock):
     arguments = {"x-queue-type": "quorum", "x-dead-letter-strategy": "at-least-once"}
     async with managed() as here:
         await put(here.api, "queues/%2F/q", arguments=arguments)
-        definition = {"delayed-retry-min": 5, "member-placement-tag": "az"}
+        definition = {"delayed-retry-min": 5}
         await put(here.api, "policies/%2F/p", pattern="q", definition=definition)
         shown = await here.api.get("/api/queues/%2F/q")
         assert ["x-dead-letter-strategy", "x-delayed-retry-min"] == shown["ignored_arguments"]

@@ -97,8 +97,11 @@ _UNSUPPORTED: Final[Mapping[Kind, tuple[_Unsupported, ...]]] = {
     ),
 }
 
+PLACEMENT_TAG: Final = "member-placement-tag"
+"""It is valid in queues and policies, but only `node.zone` places replicas."""
 _KNOWN: Final[Mapping[Kind, frozenset[str]]] = {
-    "queue": frozenset({*ARGUMENTS, "x-compare", "x-internal-purpose", "x-processor"}),
+    "queue": frozenset({*ARGUMENTS, "x-compare", "x-internal-purpose", "x-processor"})
+    - {f"x-{PLACEMENT_TAG}"},
     "exchange": frozenset(
         {
             *("x-delayed-type", "x-super-stream", "x-internal-purpose"),

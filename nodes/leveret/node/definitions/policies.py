@@ -7,11 +7,12 @@ in RabbitMQ.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, cast
 
 import msgspec
 
+from leveret.broker.foreign_arguments import PLACEMENT_TAG
 from leveret.broker.global_parameters import COMPONENT as GLOBAL
 from leveret.broker.holds import HOLD_PREFIX
 from leveret.broker.nesting import check_nesting
@@ -59,7 +60,7 @@ class PolicyDefinition(msgspec.Struct, rename={"apply_to": "apply-to"}):
 
     @property
     def ignored_settings(self) -> Sequence[str]:
-        return unknown_settings(self.definition, is_operator=False)
+        return _ignored_in(self.definition, is_operator=False)
 
 
 class ParameterDefinition(msgspec.Struct):
@@ -115,7 +116,7 @@ class ParameterDefinition(msgspec.Struct):
     def ignored_settings(self) -> Sequence[str]:
         if self.component != OPERATOR_POLICY or not isinstance(self.value, dict):
             return ()
-        return unknown_settings(dict(self.value.get("definition", {})), is_operator=True)
+        return _ignored_in(dict(self.value.get("definition", {})), is_operator=True)
 
     def command(self, _: object) -> SetPolicy | UpdateVirtualHost | SetParameter:
         if not self.vhost:  # The catalog would take it for a parameter of the cluster.
@@ -251,3 +252,8 @@ def _make_set_policy_command(policy: PolicyDefinition, *, is_operator: bool) -> 
         policy.priority,
         encode_definition(policy.definition),
     )
+
+
+def _ignored_in(definition: Mapping[str, object], *, is_operator: bool) -> list[str]:
+    unknown = unknown_settings(definition, is_operator=is_operator)
+    return [*unknown, *definition.keys() & {PLACEMENT_TAG}]
