@@ -155,6 +155,18 @@ async def test_a_placement_tag_is_named(autojump_clock, caplog):
     assert "'x-member-placement-tag' of queue 'b'" in caplog.text
 
 
+@pytest.mark.parametrize(("headers", "count"), [({}, 0), ({"x-dead-letter-exchange": "dead"}, 1)])
+async def test_a_drop_names_the_dead_letter_header_once(headers, count, autojump_clock, caplog):
+    async with managed() as here, connect(here.cluster.url) as client, client.channel() as channel:
+        for queue in "a", "b":
+            await channel.declare_queue(queue)
+            await channel.publish(b"", queue, headers=headers)
+            await (await channel.get(queue)).reject(requeue=False)
+            assert await channel.get(queue) is None
+
+    assert count == caplog.text.count("'x-dead-letter-exchange' has no effect")
+
+
 async def test_a_setting_that_lacks_its_companion_is_named(autojump_clock):
     arguments = {"x-queue-type": "quorum", "x-dead-letter-strategy": "at-least-once"}
     async with managed() as here:

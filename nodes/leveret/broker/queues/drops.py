@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Callable, Container
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, get_args
 
 import msgspec
 
+from leveret.amqp.content_header import find_header
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
 from leveret.storage import DamagedEntry, EntryView
 
+from .dead_letters import DeadLetterReason
 from .replicated.balance import Fate, Reason, Totals, decode_removal
 
 if TYPE_CHECKING:
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
 
     from .features import QueueFeatures
     from .replicated.state import QueueState
+
+_logger = logging.getLogger(__name__)
 
 EXAMPLES_MAX: Final = 3
 """How many examples a queue or an exchange keeps for each reason."""
@@ -79,6 +84,7 @@ class RecentDrops:
         self._model = model
         self._system_queues = system_queues
         self._by_reason: dict[str, dict[tuple[str, str], list[Drop]]] = {}
+        self._has_named_header = False
         self.totals_before: dict[int, Totals] = {}
         """Each queue's totals before the drops that the list of problems hasn't seen yet."""
         self.unreported: Counter[tuple[Queue, str]] = Counter()
@@ -150,7 +156,21 @@ class RecentDrops:
             return
         with suppress(DamagedEntry, AmqpError):
             entry, offset, size = location
-            _describe_message(drop, Record(log.read(entry)[offset : offset + size]))
+            record = Record(log.read(entry)[offset : offset + size])
+            _describe_message(drop, record)
+            if reason in get_args(DeadLetterReason) and features.dead_letter_exchange is None:
+                self._name_ignored_header(features, record.header)
+
+    def _name_ignored_header(self, features: QueueFeatures, header: bytes) -> None:
+        """Warn once about a header that RabbitMQ ignores too, but that LavinMQ obeys."""
+        if not self._has_named_header and find_header(header, b"x-dead-letter-exchange"):
+            self._has_named_header = True
+            _logger.warning(
+                "queue %r in the virtual host %r has dropped a message, because its header "
+                "'x-dead-letter-exchange' has no effect in Leveret; give the queue this argument",
+                features.name,
+                features.vhost,
+            )
 
     def on_duplicates(self, features: QueueFeatures, first: bytes, count: int) -> None:
         """Report that a queue has dropped `count` new messages for their deduplication keys."""
