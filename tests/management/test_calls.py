@@ -20,10 +20,10 @@ from tests.support.management.workflows import RUNS, serving, shop_on
 TASKS = "/api/tasks/%2F"
 
 
-async def states_of(api: Api, id_: str) -> list[str | None]:
-    """Return a call's state in the list, and on its own route."""
-    listed = {task["id"]: task["state"] for task in (await api.get(TASKS))["tasks"]}
-    return [listed.get(id_), (await api.get(f"{TASKS}/{id_}"))["state"]]
+async def states_of(api: Api, id_: str, field: str = "state") -> list[str | None]:
+    """Return a call's field in the list, and on its own route."""
+    listed = {task["id"]: task[field] for task in (await api.get(TASKS))["tasks"]}
+    return [listed.get(id_), (await api.get(f"{TASKS}/{id_}"))[field]]
 
 
 @pytest.mark.parametrize(("ignores_result", "end"), [(False, "SUCCESS"), (True, None)])
@@ -39,16 +39,18 @@ async def test_running_calls_are_listed_without_events(
 
     async with managed() as here:
         await here.api.get(TASKS)
-        async with worker(app, here.cluster.url):
+        async with worker(app, here.cluster.url, hostname="hare@farm"):
             await trio.sleep(5)
             result = await doze.send()
             await trio.sleep(5)
-            assert ["STARTED", "STARTED"] == await states_of(here.api, result.id)
+            assert 3 * ["PENDING"] == [result.state, *await states_of(here.api, result.id)]
+            assert ["hare@farm"] * 2 == await states_of(here.api, result.id, "running_on")
+            assert 1 == (await here.api.get(TASKS, state="STARTED"))["found"]
             await trio.sleep(10)
             assert [end, end] == await states_of(here.api, result.id)
 
 
-async def test_a_started_call_whose_message_has_returned_is_waiting(autojump_clock) -> None:
+async def test_a_started_call_whose_message_has_returned_does_not_run(autojump_clock) -> None:
     properties, body = call_message("doze", "7", [1], {}, origin="", reply_to=RESULT_STREAM)
     async with managed(3) as here, connect(here.cluster.url) as connection:
         async with connection.channel() as channel:
@@ -59,7 +61,9 @@ async def test_a_started_call_whose_message_has_returned_is_waiting(autojump_clo
             assert ["STARTED", "STARTED"] == await states_of(here.api, "7")
         await trio.sleep(1)
         for api in here.nodes.values():
-            assert ["PENDING", "PENDING"] == await states_of(api, "7")
+            assert ["STARTED", "STARTED"] == await states_of(api, "7")  # as for `AsyncResult`
+            assert ["ready", "ready"] == await states_of(api, "7", "place")
+            assert [None, None] == await states_of(api, "7", "running_on")
 
 
 @pytest.mark.parametrize("first_id", [None, "doc-42"])
@@ -104,7 +108,7 @@ async def test_a_running_call_with_a_reused_id_names_its_worker(autojump_clock) 
         await here.api.get(TASKS)  # from now on, the node asks the workers what they run
         await trio.sleep(5)
         call = await here.api.get(f"{TASKS}/7")
-    assert ("STARTED", "hare@farm") == (call["state"], call["worker"])
+    assert "hare@farm" == call["running_on"] == call["worker"]
 
 
 async def test_the_output_of_a_reused_id_hides_an_earlier_failure(autojump_clock) -> None:

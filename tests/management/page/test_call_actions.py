@@ -70,7 +70,7 @@ async def test_calls_are_made_repeated_discarded_hurried_and_stopped(driver) -> 
         visitor.until(lambda: mailer.sent == ["eve", "joe", "kim"], "the new call")
 
         find_by_id(visitor, running.id)
-        visitor.see("doze started", "//h2")
+        visitor.see("doze pending running", "//h2")
         visitor.click("Revoke")
         visitor.find("//input[@name='terminate']").click()
         visitor.click("Revoke it")
@@ -203,7 +203,7 @@ async def test_a_revoked_call_that_runs_on_can_be_stopped_but_not_repeated(drive
     def steps(visitor: Visitor) -> None:
         visitor.log_in()
         find_by_id(visitor, running.id)
-        visitor.see("doze started", "//h2")
+        visitor.see("doze pending running", "//h2")
         visitor.click("Revoke")
         visitor.click("Revoke it")
         visitor.see("it may still finish")

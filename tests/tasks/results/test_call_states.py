@@ -99,7 +99,7 @@ def test_blocking_waits_raise_too(app, nap, leveret_blocking_broker, monkeypatch
         for wait in waits:
             with pytest.raises(UnknownCall):
                 wait(WITHIN_S)
-        assert (False, None) == (result.exists(), result.waits_for)
+        assert (False, None, None) == (result.exists(), result.waits_for, result.running_on)
         first, second = chain(nap.s(), nap.s()).delay().as_list()[::-1]
         for id_, reason in (first, "worker"), (second, "task"):
             result = app.AsyncResult(id_)
@@ -302,9 +302,11 @@ async def test_all_readers_give_the_same_reason(app, nap, early):
         page = await here.api.get(f"/api/tasks/%2F/{result.id}")
         request = partial(finder._ask, ids=[result.id], with_reasons=True)
         [state] = (await app._transports.for_loop().run_operation_async(request)).values()
-        assert (shown["state"], state.waits_for) == (page["state"], page["waits_for"])
-        assert shown["waits_for"] == state.waits_for
-        return shown["state"], state.waits_for
+        for other in shown, page:
+            assert result.state == other["state"] == "PENDING"
+            assert state.waits_for == other["waits_for"]
+            assert state.running_worker == other["running_on"]
+        return "running" if state.running_worker else shown["place"], state.waits_for
 
     async with managed() as here, worker(app, here.cluster.url, queues=["celery"]):
         operate = partial(here.controls[1].invoke, SUPERUSER)
@@ -314,14 +316,14 @@ async def test_all_readers_give_the_same_reason(app, nap, early):
         idle = await nap.s().set(queue="idle").send()
         timed = await nap.s().set(countdown=LONG_S).send()
         await trio.sleep(2)
-        assert [("STARTED", None), ("RECEIVED", "limit")] + 2 * [("PENDING", "limit")] == [
+        assert [("running", None), ("worker", "limit")] + 2 * [("ready", "limit")] == [
             await answers(result) for result in limited
         ]
-        assert ("PENDING", "key") == await answers(in_order[1])
-        assert ("STARTED", None) == await answers(later.parent)
-        assert ("PENDING", "task") == await answers(later)
-        assert ("PENDING", "worker") == await answers(idle)
-        assert ("PENDING", "time") == await answers(timed)
+        assert ("ready", "key") == await answers(in_order[1])
+        assert ("running", None) == await answers(later.parent)
+        assert (None, "task") == await answers(later)
+        assert ("ready", "worker") == await answers(idle)
+        assert ("delayed", "time") == await answers(timed)
         await operate("pause_queue", {"vhost": "/", "queue": "idle"})
         await operate("pause_task_limit", {"vhost": "/", "name": "one", "seconds": 60})
         for result in idle, limited[1], limited[3]:

@@ -84,8 +84,18 @@ class FoundMessages(Searched, msgspec.Struct):
         return {message.id: message for message in ranked}
 
 
-def current_state(reported: str, message: CallMessage | None, *, is_running: bool) -> str:
-    """Return a call's state. Its last report is outdated if the message has moved on since.
+def shown_state(stage: str, stored: str | None) -> str:
+    """Return the state that `AsyncResult` has for a call, which learns of no start unless stored.
+
+    stage: from `current_stage`.
+    """
+    if stage not in {states.PENDING, states.RECEIVED, states.STARTED}:
+        return stage
+    return stored if stored and stored not in states.READY_STATES else states.PENDING
+
+
+def current_stage(reported: str, message: CallMessage | None, *, is_running: bool) -> str:
+    """Return how far a call is. Its last report is outdated if the message has moved on since.
 
     is_running: whether a worker has just said that it runs the call.
     """

@@ -15,7 +15,8 @@ from .task_watches import TaskWatches
 async def show_call(call: ApiCall, vhost: str, id: str) -> JsonObject:  # noqa: A002 - as in the path
     """Show a call: its task, arguments, state and attempts, and the `place` of its message.
 
-    `state` is null if nothing is known about the call. `waits_for` says why it doesn't run yet.
+    `state` is null if nothing is known about the call. `waits_for` says why it doesn't run yet,
+    and `running_on` names the worker that runs it.
     """
     id_ = id.strip()
     stored = await call.invoke(read_call, vhost=vhost, id=id_)

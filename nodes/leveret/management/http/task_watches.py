@@ -139,6 +139,10 @@ class TaskWatch:
             self.is_ready.set()
             await trio.sleep(RETRY_DELAY_S)
 
+    def stored_state(self, id_: str) -> str | None:
+        """Return the state that a call has stored, whatever its worker has said since."""
+        return report.state if (report := self._reports.get(id_)) else None
+
     def has_left_worker(self, id_: str) -> bool:
         """Return whether a call seems unfinished, although its worker no longer runs it."""
         task = self.state.tasks.get(id_)

@@ -16,7 +16,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.broker.channels.operations import revoked_calls
 from leveret.broker.clients.worker_roster import WorkerInfo
 from leveret.extensions.revocations import Release, Revoke, Revoked
-from leveret.jobs.calls.places import CallMessage, current_state, find_messages
+from leveret.jobs.calls.places import CallMessage, current_stage, find_messages, shown_state
 from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import (
@@ -123,15 +123,30 @@ async def locate_calls(context: NodeContext, vhost: str, ids: list[str]) -> Call
 
 
 def _current_tasks(watch: TaskWatch, messages: CallMessages) -> list[Task]:
-    """Return the watch's tasks, newest first, without those that have ended without a report."""
+    """Return the watch's tasks, newest first, without those that have ended without a report.
+
+    Each has its stage as its state.
+    """
     tasks = []
     for id_, task in watch.state.tasks_by_timestamp():
         message = messages.by_id.get(id_)
         if message is None and messages.is_complete and watch.has_left_worker(id_):
             continue
-        state = current_state(task.state, message, is_running=id_ in watch.running_workers)
+        state = current_stage(task.state, message, is_running=id_ in watch.running_workers)
         tasks.append(task if state == task.state else replace(task, state=state, runtime=None))
     return tasks
+
+
+def _row_json(task: Task, watch: TaskWatch, messages: CallMessages) -> JsonObject:
+    stage = task.state
+    row = task_json(task, stage)
+    message = messages.by_id.get(task.uuid)
+    running_on = row["worker"] if stage == states.STARTED else None
+    return row | {
+        "state": shown_state(stage, watch.stored_state(task.uuid)),
+        "running_on": None if task.ready else running_on or watch.running_workers.get(task.uuid),
+        "place": None if message is None else message.place,
+    }
 
 
 @list_chords.route("GET /api/tasks/{vhost}")
@@ -142,7 +157,8 @@ async def list_tasks(
 
     Use `state` to filter the tasks. Use `text` to search their names, arguments and IDs. Both
     cover all stored results. While `is_complete` is false, repeat the request to search further.
-    Each `chord_page` has 20 chords.
+    Each `chord_page` has 20 chords. For `state` and the counts in `states`, a call that a worker
+    holds is RECEIVED or STARTED, even if it hasn't stored that.
     """
     chords = await call.invoke(list_chords, vhost=vhost, page=chord_page)  # checks the access
     watch = await call.app_state(TaskWatches).get_watch(call, vhost)
@@ -172,7 +188,7 @@ async def list_tasks(
         "totals": [_totals_json(*one) for one in sorted(everything.totals.items())],
         "is_complete": everything.is_complete and matching.is_complete and messages.is_complete,
         "found": max(found_count, len(found)),
-        "tasks": [task_json(task, task.state) for task in found[:TASKS_SHOWN_MAX]],
+        "tasks": [_row_json(task, watch, messages) for task in found[:TASKS_SHOWN_MAX]],
         "chords": chords.chords,
         "chord_count": chords.total,
         "may_call": messages.may_call,

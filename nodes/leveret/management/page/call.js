@@ -46,8 +46,14 @@ export const formatRuntime = (seconds) =>
   typeof seconds === "number" &&
   (seconds < 1 ? `${Math.round(seconds * 1000)} ms` : formatDuration(seconds * 1000));
 
-export const CallBadge = ({ state }) =>
+const CallBadge = ({ state }) =>
   html`<${Badge} kind=${BADGE_KINDS[state]}>${toText(state ?? "unknown").toLowerCase()}</${Badge}>`;
+
+/** A call's state. That shows a start only if it was stored, so a second badge may add it. */
+export function CallState({ call: { state, place, running_on: runningOn, is_over: isOver } }) {
+  const held = runningOn ? "running" : place === "worker" && !isOver && PLACES.worker;
+  return html`<${CallBadge} state=${state} />${held && html` <${Badge}>${held}</${Badge}>`}`;
+}
 
 /** A link to a call's page. */
 export const CallLink = ({ vhost, id, children }) =>
@@ -127,14 +133,14 @@ function describeNameless({ state, waits_for }) {
 export function Call({ vhost, id, onState }) {
   const [response, reload] = useCall(vhost, id);
   const { data } = response;
-  const state = data && [data.state, data.place, data.attempts.length].join();
+  const state = data && [data.state, data.place, data.running_on, data.attempts.length].join();
   useEffect(() => void (state && onState(state)), [state]);
   const show = (call) => {
     const attempts = call.attempts.map((attempt, index) => ({ ...attempt, index }));
     const name = call.name ?? describeNameless(call);
     return html`<section>
         <h2>
-          <${Name} value=${name} /> <${CallBadge} state=${call.state} />
+          <${Name} value=${name} /> <${CallState} call=${call} />
         </h2>
         <${CallFacts} vhost=${vhost} call=${call} />
         ${

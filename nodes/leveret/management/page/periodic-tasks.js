@@ -3,7 +3,7 @@
 import { html, useState } from "./html.js";
 import { encodePath, request } from "./api.js";
 import { useLive } from "./live.js";
-import { CallBadge, CallLink } from "./call.js";
+import { CallLink, CallState } from "./call.js";
 import {
   Badge,
   DetailList,
@@ -94,7 +94,7 @@ const callColumns = ({ vhost, task }) => [
     name: "Outcome",
     render: (call) =>
       call.state
-        ? html`<${CallBadge} state=${call.state} />`
+        ? html`<${CallState} call=${call} />`
         : html`<span class="quiet">no stored result</span>`,
   },
   {

@@ -16,7 +16,7 @@ import {
   showToast,
   Table,
 } from "./components.js";
-import { Call, CallActions, CallBadge, CallFacts, formatRuntime } from "./call.js";
+import { Call, CallActions, CallFacts, CallState, formatRuntime } from "./call.js";
 import { FailedCalls } from "./failed-calls.js";
 import { CallTask } from "./new-call.js";
 import { PeriodicTask, PeriodicTasks } from "./periodic-tasks.js";
@@ -354,7 +354,7 @@ function Task({ task, vhost, queues }) {
   ].filter(Boolean);
   return html`<details class="message" onToggle=${(event) => setOpen(event.target.open)}>
     <summary>
-      <${CallBadge} state=${task.state} /> <b><${Name} value=${task.name ?? task.id} /></b>${" "}
+      <${CallState} call=${task} /> <b><${Name} value=${task.name ?? task.id} /></b>${" "}
       <span class="quiet">
         ${details.map((detail, index) => html`${index > 0 && ", "}<${Name} value=${detail} />`)}
       </span>${" "}

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
     from datetime import datetime
 
-    from leveret.extensions.call_states import WaitReason
+    from leveret.extensions.call_states import CallState, WaitReason
     from leveret.task_protocol.entries import EntryBatch
     from leveret.tasks import App
     from leveret.tasks.config.configuration import Configuration
@@ -161,15 +161,27 @@ class AsyncResult[T](ResultBase):
         Raises:
             ImproperlyConfigured: the broker isn't Leveret 3, or not all of its nodes are.
         """
-        if self.ready():
-            return None
+        return None if self.ready() else self._ask_nodes("waits_for").waits_for
+
+    @property
+    def running_on(self) -> str | None:
+        """The name of the worker that runs the call now, or None.
+
+        Like `waits_for`, this makes the broker search its queues.
+
+        Raises:
+            ImproperlyConfigured: the broker isn't Leveret 3, or not all of its nodes are.
+        """
+        return None if self.ready() else self._ask_nodes("running_on").running_worker
+
+    def _ask_nodes(self, name: str) -> CallState:
         timeout_s = self.app.conf.task_publish_timeout
         found = self.app._results.finder.ask(self.id, timeout_s, with_reason=True)
         if found is None:
             raise ImproperlyConfigured(
-                "waits_for needs a result backend, and a broker whose nodes all run Leveret 3"
+                f"{name} needs a result backend, and a broker whose nodes all run Leveret 3"
             )
-        return found.waits_for
+        return found
 
     @property
     def state(self) -> str:

@@ -13,7 +13,7 @@ from leveret.broker.stream_keys import DELETE_HEADER, KEY_ARGUMENT, KEY_BYTES_MA
 from leveret.extensions.call_states import CallState
 from leveret.jobs.call_states import read_call_states
 from leveret.jobs.calls.batches import Cursor
-from leveret.jobs.calls.places import CallMessage, current_state, find_messages
+from leveret.jobs.calls.places import CallMessage, current_stage, find_messages, shown_state
 from leveret.jobs.calls.records import find_result_reader, summarize_record
 from leveret.jobs.calls.unrunnable import end_if_unrunnable
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
@@ -40,8 +40,8 @@ SUBJECT: Final = "Messages"
 ATTEMPTS_MAX: Final = 50
 INCOMPLETE: Final = "Some queues haven't been searched; try again"
 _PRINTED_FIELDS: Final = (
-    *("id", "name", "state", "waits_for", "place", "queue", "worker", "args", "kwargs", "retries"),
-    *("workflow", "run", "result", "exception"),
+    *("id", "name", "state", "waits_for", "running_on", "place", "queue", "worker", "args"),
+    *("kwargs", "retries", "workflow", "run", "result", "exception"),
 )
 _ATTEMPT_ENDS: Final = states.READY_STATES | {states.RETRY, states.SNOOZED}
 _UNKNOWN: Final = "UNKNOWN"
@@ -200,10 +200,14 @@ def describe_call(id_: str, stored: StoredCall, seen: Task | None = None) -> Jso
     task = stored.reported or seen or Task(id_)
     if seen is not None and not task.ready and (is_running or seen.ready):
         task = seen
-    state = current_state(task.state, message, is_running=is_running)
-    reply = task_json(task, state)
-    if state == states.STARTED:
+    stage = current_stage(task.state, message, is_running=is_running)
+    state = shown_state(stage, stored.reported.state if stored.reported else None)
+    reply = task_json(task, stage) | {"state": state}
+    if stage == states.STARTED:
         reply["worker"] = reply["worker"] or running_worker
+    # Celery's workers don't answer the nodes' question, but they may have reported the start.
+    is_reported = stage == states.STARTED and not (stored.live and stored.live.waits_for)
+    running_on = running_worker or (reply["worker"] if is_reported and stored.live else None)
     for name in "name", "args", "kwargs":
         reply[name] = reply[name] or getattr(seen, name, None)
     if message is not None:
@@ -217,6 +221,7 @@ def describe_call(id_: str, stored: StoredCall, seen: Task | None = None) -> Jso
         **dict.fromkeys(("queue", "place", "due_ms", "workflow", "run", "rerun_cursor")),
         **reply,
         "waits_for": None if reply["is_over"] else stored.live and stored.live.waits_for,
+        "running_on": None if reply["is_over"] else running_on,
         "labels": stored.labels,
         "record": msgspec.to_builtins(stored.record),
         "attempts": stored.attempts[-ATTEMPTS_MAX:],

@@ -15,7 +15,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.model import Queue
 from leveret.extensions.run_states import GetRunState
-from leveret.jobs.calls.places import current_state, find_messages
+from leveret.jobs.calls.places import Place, current_stage, find_messages, shown_state
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS, ReadableQueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import (
@@ -60,6 +60,8 @@ class CallOutcome(SentCall, frozen=True):
     state: str | None = None
     is_run: bool = False
     """Whether it has started the run of a workflow with the same ID."""
+    place: Place | None = None
+    """Where its message is."""
 
 
 class PeriodicTaskDetails(PeriodicTask, frozen=True, kw_only=True):
@@ -162,12 +164,15 @@ async def _outcomes(context: NodeContext, vhost: str, entry: EntryState) -> tupl
         run_state = await _run_state(context, vhost, history_queue_name(entry.task, call.id))
         if (message := messages.get(call.id)) is not None:
             assumed = states.PENDING if message.is_live else states.FAILURE
-            state = current_state(state or assumed, message, is_running=False)
+            state = shown_state(current_stage(state or assumed, message, is_running=False), state)
         state = run_state or state
         if state is None and call.may_be_duplicate:  # nothing shows that a call has this ID
             continue
         fields = msgspec.structs.asdict(call)
-        outcomes.append(CallOutcome(**fields, state=state, is_run=run_state is not None))
+        place = None if message is None else message.place
+        outcomes.append(
+            CallOutcome(**fields, state=state, is_run=run_state is not None, place=place)
+        )
     return tuple(outcomes)
 
 
@@ -229,6 +234,8 @@ def _print_periodic_task(target: CommandTarget, reply: PeriodicTaskDetails) -> N
     lines.append("latest calls:" if reply.calls else "latest calls: none")
     for call in reply.calls:
         outcome = call.state or "no stored result"
+        if call.place == "worker":
+            outcome += ", in a worker"
         how = " (run by hand)" if call.is_manual else ""
         lines.append(f"  {format_utc_time(call.sent_ms)}  {call.id}  {outcome}{how}")
     target.print_lines(reply, lines)
