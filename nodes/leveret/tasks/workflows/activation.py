@@ -51,12 +51,13 @@ from leveret.task_protocol.histories.records import (
     Watch,
 )
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.results import STATE_HEADER, TaskMeta
 from leveret.task_protocol.revocations import revoking_ids
 from leveret.tasks import states
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.execution.runner import unstorable_result_error
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.results.store import read_stored
 from leveret.tasks.support import tenants
 from leveret.tasks.support.frames import clear_frames
 from leveret.tasks.transport.async_transport import AsyncTransport
@@ -452,7 +453,18 @@ class WorkflowActivation:
         marks = json.loads(start.revocable_by or "{}")
         if marks:  # first, so that a node finds this run if the check below misses a revocation
             await self._bind_by(revoking_ids(start.id, marks))
-        return await self._worker.is_revoked(Request(self._workflow.name, start.id, headers=marks))
+        request = Request(self._workflow.name, start.id, headers=marks)
+        if await self._worker.is_revoked(request):
+            return True
+        # An earlier revocation of its ID counts too if that has left REVOKED as the run's result.
+        request.headers = {}
+        if not (
+            marks and start.reply_to == RESULT_STREAM and await self._worker.is_revoked(request)
+        ):
+            return False
+        stored = await self._writer.run_operation(partial(read_stored, keys=[start.id]))
+        ends = stored.states_of(start.id)[-1:]
+        return any(end.headers.get(STATE_HEADER) == states.REVOKED for end in ends)
 
     async def _bind_by(self, ids: Sequence[str]) -> None:
         """Let nodes find the run by these IDs. They find it by its own anyway."""
