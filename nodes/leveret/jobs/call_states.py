@@ -19,9 +19,9 @@ from leveret.task_protocol.histories import names, run_states
 from leveret.task_protocol.ids import is_generated_id
 
 from .calls.places import CallMessage, find_messages
-from .calls.unrunnable import end_if_unrunnable
 from .calls.workers import Answers, ask_workers, have_all_answered
 from .lookup import look_up_calls
+from .unrunnable import end_if_unrunnable
 from .workflows.listed_state import listed_run_state
 
 PROOF_TIMEOUT_S: Final = WATCH_S / 2

@@ -14,6 +14,7 @@ from .revocations.confirmation import report_when_confirmed
 from .revocations.requests import serve_revocations
 from .trash.emptier import empty_trashes
 from .unique_keys.requests import ClusterKeyInspector
+from .unrunnable import end_revoked
 from .workflows.admission import RunAdmission
 from .workflows.cleaner import RunCleaner
 from .workflows.expiry import is_replaceable_run
@@ -74,6 +75,7 @@ class JobService:
         reply = await serve_revocations(self._context, vhost, request)
         if isinstance(request, Revoke) and not request.is_relayed:
             await cancel_revoked_runs(self._context, vhost, request)
+            await end_revoked(self._context, vhost, request)
         return reply
 
     async def serve_task_limits(

@@ -13,12 +13,10 @@ from leveret.amqp import errors
 from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
 from leveret.broker.stream_keys import KEY_BYTES_MAX
 from leveret.extensions import revocations
-from leveret.jobs.calls.unrunnable import end_unrunnable
 from leveret.jobs.context import JobContext
 from leveret.jobs.lookup import look_up
 from leveret.node.operations.errors import OperationError
 from leveret.task_protocol import states
-from leveret.task_protocol.call_keys import job_key
 from leveret.task_protocol.ids import is_generated_id
 from leveret.task_protocol.results import SAVED
 from leveret.task_protocol.revocations import stamp_keys
@@ -109,8 +107,6 @@ async def _revoke(
         await store.announce(found.revocation_ids, {}, request.signal)
     context.runs_with_revocations.add(vhost, found.runs)
     names = await _end_calls(context, vhost, request, ids, found, start)
-    if (request.reports or stamps) and found.names.keys() - found.step_ids:
-        await end_unrunnable(context, vhost, [*keys, *map(job_key, keys)])
     return revocations.Revoked(
         [_shorten(names[id_]) if id_ in names else None for id_ in request.ids],
         found.is_released,

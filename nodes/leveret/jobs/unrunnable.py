@@ -23,6 +23,7 @@ from leveret.broker.queue_trash import has_trashes
 from leveret.broker.queues.interfaces import read_record
 from leveret.catalog.model import Queue
 from leveret.extensions.resumption import digest_of
+from leveret.extensions.revocations import Revoke
 from leveret.jobs.context import JobContext
 from leveret.jobs.publishing import store_messages
 from leveret.jobs.revocations.call_states import read_deciding
@@ -33,7 +34,7 @@ from leveret.jobs.trash.dropped_call import DroppedCall, read_dropped_call
 from leveret.node.operations.cluster_wide import call_all_nodes
 from leveret.node.operations.operation import node_operation
 from leveret.task_protocol import states
-from leveret.task_protocol.call_keys import follower_key
+from leveret.task_protocol.call_keys import follower_key, job_key
 from leveret.task_protocol.calls import Call
 from leveret.task_protocol.labels import LABELS_HEADER
 from leveret.task_protocol.names import RESULT_STREAM
@@ -78,22 +79,26 @@ class _End(NamedTuple):
     text: str
 
 
-async def end_unrunnable(context: JobContext, vhost: str, keys: Collection[str]) -> set[str]:
-    """End such calls if they have one of these keys, and return the IDs that have got a state.
+async def end_revoked(context: JobContext, vhost: str, request: Revoke) -> None:
+    """End such calls if a revocation that was just stored reaches them."""
+    ids = request.ids if request.reports else []  # or else the caller stores their states
+    keys = [*ids, *map(job_key, ids), *stamp_keys(json.loads(request.stamps))]
+    await _end_unrunnable(context, vhost, keys)
 
-    This gives up after a second. The next reader of a call that is left tries again.
-    """
+
+async def end_if_unrunnable(context: JobContext, vhost: str, ids: Collection[str]) -> set[str]:
+    """End such calls among these, and among the ones that they wait for. Return the ended IDs."""
+    return await _end_unrunnable(context, vhost, [*ids, *map(follower_key, ids)])
+
+
+async def _end_unrunnable(context: JobContext, vhost: str, keys: Collection[str]) -> set[str]:
+    """Give up after a second. The next reader of a call that is left tries again."""
     if not (keys and has_trashes(context.catalog.model, vhost)):
         return set()
     replies, _ = await call_all_nodes(
         context, end_local_unrunnable, timeout_s=RPC_TIMEOUT_S, vhost=vhost, keys=list(keys)
     )
     return set().union(*replies.values())
-
-
-async def end_if_unrunnable(context: JobContext, vhost: str, ids: Collection[str]) -> set[str]:
-    """Like `end_unrunnable`, for these calls and the ones that they wait for."""
-    return await end_unrunnable(context, vhost, [*ids, *map(follower_key, ids)])
 
 
 @node_operation("node end_unrunnable_calls")
