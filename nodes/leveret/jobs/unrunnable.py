@@ -36,6 +36,7 @@ from leveret.node.operations.operation import node_operation
 from leveret.task_protocol import states
 from leveret.task_protocol.call_keys import follower_key, job_key
 from leveret.task_protocol.calls import Call
+from leveret.task_protocol.ids import is_generated_id
 from leveret.task_protocol.labels import LABELS_HEADER
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report
@@ -158,10 +159,14 @@ async def _find_unrunnable(
 
 def _revoking_keys(call: Call) -> tuple[list[str], list[str]]:
     """Return the keys that revoke a call, and those that also revoke what follows it."""
-    stamps = call.headers.get(STAMPS_HEADER)
     own = [revocation_id(call.id, call.headers)]
     jobs = [id_ for id_ in job_ids(call.headers) if id_ != call.id]
-    return own, jobs + (stamp_keys(stamps) if isinstance(stamps, dict) else [])
+    if not isinstance(call.headers.get(CALLED_AT_HEADER), int | float):
+        # A worker may take it for a later call, which only a generated ID rules out.
+        return list(filter(is_generated_id, own)), list(filter(is_generated_id, jobs))
+    if isinstance(stamps := call.headers.get(STAMPS_HEADER), dict):
+        own += stamp_keys(stamps)
+    return own, jobs
 
 
 def _has_expired(call: Call, now_s: float) -> bool:

@@ -5,8 +5,14 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from leveret.client import connect
+from leveret.task_protocol.calls import call_message
+from leveret.task_protocol.ids import new_untagged_id
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import chord, group, signals
 from leveret.tasks.exceptions import ChordError, TaskRevokedError
+from leveret.tasks.protocol.operations import OperationChannel
+from leveret.tasks.transport.revocations import revoke
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 
@@ -139,3 +145,21 @@ async def test_an_expired_call_does_not_end_a_later_one_with_its_id(shop, is_cha
         later = await call("late").send()
         await trio.sleep(5)
         assert "PENDING" == (await shop.show(later))["state"]
+
+
+async def test_a_stamp_ends_its_calls_unless_they_may_be_later_ones(shop):
+    stamps = {"customer": "fox"}
+    async with shop.open(), connect(shop.here.cluster.url) as client, client.channel() as channel:
+        member = shop.step("a")
+        member.stamp(**stamps)
+        result = await chord([member, shop.step("b")], shop.step("c")).send()
+        await trio.sleep(1)
+        await revoke(OperationChannel(channel), stamps=stamps)
+        assert ["FAILURE", "PENDING", "REVOKED"] == sorted(await shop.states(result))
+
+        # As from release 2.0, which doesn't say when it has made a call.
+        id_ = new_untagged_id()
+        properties, body = call_message("step", id_, [], {}, origin="", reply_to=RESULT_STREAM)
+        properties.headers["stamps"] = stamps
+        await channel.publish(body, "idle", properties=properties)
+        assert "PENDING" == (await shop.show(shop.app.AsyncResult(id_)))["state"]
