@@ -139,13 +139,15 @@ async def _find_unrunnable(
         for is_whole_job, keys in enumerate(_revoking_keys(call))
     }
     revoked = await RevocationStore(context, queue.vhost).find_reached(marks)
+    # A worker that is cut off may have started these in time, and can still resume them.
+    delivered = {match.message.sequence for match in matches if match.message.redelivered}
     now_s = context.services.now_ms() / 1000
     found = []
     is_trusted = cache(partial(context.services.access.writers_reach_all_queues, queue.vhost))
     running = await context.calls.announced_digests(queue.vhost) if waiting else set()
     async for sequence, call in paced(waiting.items()):
         is_whole_job = (sequence, True) in revoked
-        is_expired = _has_expired(call, now_s - CLOCK_MARGIN_S)
+        is_expired = sequence not in delivered and _has_expired(call, now_s - CLOCK_MARGIN_S)
         if not (is_expired or is_whole_job or (sequence, False) in revoked):
             continue
         if digest_of(call.id) in running or (record := _read(context, queue, sequence)) is None:

@@ -1,5 +1,6 @@
 """A worker whose task was taken over changes nothing, and the task is never lost."""
 
+from contextlib import suppress
 from unittest.mock import patch
 
 import pytest
@@ -9,6 +10,7 @@ from leveret.client import connect, lowlevel
 from leveret.jobs.trash import emptier
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import App, chord
+from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.protocol.message import RESENT_HEADER
 from leveret.tasks.worker.attempts.crash_journal import CrashJournal
 from leveret.tasks.worker.attempts.poison_tasks import connect_and_publish_crash_report
@@ -338,3 +340,21 @@ async def test_a_late_worker_does_not_go_on_with_a_call_that_ended_with_its_queu
         assert notes == shop.notes
         for result in last.parent, last:
             assert {end} == set(await shop.stored_states(result.id))
+
+
+@only_resumable
+@pytest.mark.usefixtures("_virtual_time")
+async def test_a_call_that_has_started_does_not_expire_while_its_worker_is_cut_off(shop):
+    await trio.sleep(5)
+    async with shop.app.open(), shop.worker("first"):
+        last = await shop.app.call_async(shop.ship.s().set(expires=3) | shop.note.s())
+        await trio.sleep(0.1)
+        shop.networks["first"].cut()
+        with trio.move_on_after(2 * TAKEOVER_S), suppress(TaskRevokedError):
+            await last
+        await shop.mend("first")
+        await shop.end("first")
+
+        assert [["SUCCESS"]] * 2 == [
+            await shop.stored_states(one.id) for one in (last.parent, last)
+        ]
