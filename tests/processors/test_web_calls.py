@@ -146,8 +146,15 @@ async def test_a_request_that_succeeded_is_not_repeated(monkeypatch, autojump_cl
 
 @pytest.mark.parametrize(
     "first",
-    [says() + b"\r\n", says(204, b"null"), says(204, b"0\r\n\r\n", transfer_encoding="chunked")],
-    ids=["line end", "body", "chunk"],
+    [
+        says() + b"\r\n",
+        says(204, b"null"),
+        says(204, b"0\r\n\r\n", transfer_encoding="chunked"),
+        says(body=b"1\r\n2\r\n0\r\n\r\n\r\n", transfer_encoding="chunked"),
+        says(body=b"1\r\n2\r\n0\r\n\r\n0\r\n\r\n", transfer_encoding="chunked"),
+        says(cookie="x" * 20_000) + b"\r\n",
+    ],
+    ids=["line end", "body", "chunk", "behind chunks", "last chunk twice", "long head"],
 )
 async def test_bytes_behind_an_answer_spoil_no_later_call(
     first, monkeypatch, autojump_clock

@@ -22,6 +22,10 @@ RECORDED_BYTES_MAX: Final = 16 << 10
 _INTERIM: Final = rb"(?>HTTP/1\.\d 1\d\d.*?\n\r?\n)*"
 _SUCCESS_PATTERN: Final = re.compile(_INTERIM + rb"HTTP/1\.\d (2\d\d)\s", re.DOTALL)
 _HEAD_PATTERN: Final = re.compile(_INTERIM + rb".*?\n\r?\n", re.DOTALL)
+_LAST_CHUNK: Final = b"\n0\r\n\r\n"
+_LAST_TWICE: Final = _LAST_CHUNK + _LAST_CHUNK[1:]
+"""Some servers end a body like this."""
+_TAIL_BYTES: Final = len(_LAST_TWICE)
 _current: Final[ContextVar[StatusLine]] = ContextVar("status_line")
 
 
@@ -30,12 +34,14 @@ class StatusLine:
 
     def __init__(self) -> None:
         self._data = bytearray()
+        self._tail = b""
         self._size_bytes = 0
         _current.set(self)
 
     def record(self, data: bytes) -> None:
         """Add the next part of the response."""
         self._data += data[: RECORDED_BYTES_MAX - len(self._data)]
+        self._tail = (self._tail + data[-_TAIL_BYTES:])[-_TAIL_BYTES:]
         self._size_bytes += len(data)
 
     def find_success(self) -> int | None:
@@ -44,17 +50,19 @@ class StatusLine:
         return None if found is None else int(found[1])
 
     def check_end(self, response: http.Response) -> None:
-        """Keep the pool from reusing the connection if more has arrived than `response`.
+        """Keep the pool from reusing the connection if more may have arrived than `response`.
 
         The library would read those bytes as the start of the next response.
         """
         lengths = field_values(response.headers, b"content-length")
-        if response.status in {204, 304}:
-            lengths = ["0"]
-        elif field_values(response.headers, b"transfer-encoding"):
-            return
-        head = _HEAD_PATTERN.match(self._data)
-        if head and lengths and self._size_bytes > head.end() + int(lengths[0]):
+        is_empty = response.status in {204, 304}
+        if not is_empty and field_values(response.headers, b"transfer-encoding"):
+            is_exact = self._tail.endswith(_LAST_CHUNK) and not self._tail.endswith(_LAST_TWICE)
+        else:
+            head = _HEAD_PATTERN.match(self._data)
+            body_bytes = int(lengths[0]) if lengths and not is_empty else 0
+            is_exact = head is not None and self._size_bytes <= head.end() + body_bytes
+        if not is_exact:
             response.extensions["network_stream"].has_surplus = True
 
 
