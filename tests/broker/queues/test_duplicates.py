@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any
 from unittest.mock import patch
 
@@ -215,6 +215,44 @@ async def test_only_a_return_beyond_the_limit_frees_the_key(limit: str) -> None:
                     await trio.sleep(1)
 
                 assert await drain(channel) == "new"
+
+
+@pytest.mark.parametrize("way", ["reject", "commit", "close"])
+@pytest.mark.parametrize(
+    "limit", [QUORUM | {"x-delivery-limit": 0}, {"x-max-length": 2}, {"x-max-length-bytes": 2}]
+)
+async def test_a_publish_right_after_a_return_that_drops_is_stored(limit: Any, way: str) -> None:
+    async with cluster(3) as nodes:
+        for url in nodes.urls:
+            async with connect(url) as client, client.channel() as channel:
+                await channel.declare_queue("q", arguments=ON | limit)
+                await send(channel, "a")
+                async with client.channel(transactional=way == "commit") as other:
+                    message = await other.get("q")
+                    await send(channel, *"bc")
+                    if way != "close":
+                        async with other.transaction() if way == "commit" else nullcontext():
+                            await message.reject(requeue=True)
+                            await send(other, "a")
+                if way == "close":
+                    await send(channel, "a")
+                await trio.sleep(1)
+
+                assert (await drain(channel)).endswith("c a")
+
+
+@pytest.mark.parametrize("limit", [QUORUM | {"x-delivery-limit": 0}, {"x-max-length": 1}])
+async def test_a_return_that_drops_nothing_keeps_the_key(limit: Any) -> None:
+    async with cluster(3) as nodes:
+        for url in nodes.urls:
+            async with connect(url) as client, client.channel() as channel:
+                await channel.declare_queue("q", arguments=ON | limit)
+                await send(channel, "a")
+                await (await channel.get("q")).nack()
+                await channel.publish(b"new", "q", properties=Properties(headers={KEY: "a"}))
+                await trio.sleep(1)
+
+                assert await drain(channel) == "a"
 
 
 def test_ended_messages_are_forgotten_only_after_their_removal() -> None:

@@ -12,7 +12,7 @@ from leveret.actors.pacing import STEP_ITEMS_MAX, Steps
 from leveret.amqp import errors
 from leveret.broker.clients.counters import ChannelCounts
 from leveret.broker.publishing.batch import ChannelIdentity
-from leveret.broker.queues.messages import Detach, EndKeys, LocalConsumer, Settle
+from leveret.broker.queues.messages import Detach, EndKeys, EndKeysAtLimit, LocalConsumer, Settle
 from leveret.broker.queues.protocol import (
     MarkFailed,
     OrdinaryRetry,
@@ -231,14 +231,17 @@ class AckHandler:
 
         Its publishes are stored first, and would otherwise count as their duplicates.
         """
-        ended: dict[tuple[int, bool], list[int]] = {}
+        ended: dict[tuple[int, LocalConsumer, AckOutcome], list[int]] = {}
         for outcome, messages in self._transaction.settlements:
-            if outcome in ("ack", "reject"):
-                for one in filter(_has_key, messages.values()):
-                    ended.setdefault((one.uid, outcome == "reject"), []).append(one.sequence)
+            for one in filter(_has_key, messages.values()):
+                ended.setdefault((one.uid, one.consumer, outcome), []).append(one.sequence)
             yield
-        for (uid, are_dropped), sequences in ended.items():
-            send_to_queue(self._connection, uid, EndKeys(sequences, are_dropped))
+        for (uid, consumer, outcome), sequences in ended.items():
+            if outcome in ("ack", "reject"):
+                send_to_queue(self._connection, uid, EndKeys(sequences, outcome == "reject"))
+            elif outcome in ("requeue", "failed requeue"):
+                at_limit = EndKeysAtLimit(sequences, outcome != "requeue", consumer.is_subscribed)
+                send_to_queue(self._connection, uid, at_limit)
 
     def commit(self) -> Steps[None]:
         """Apply the acks, nacks and rejects of the transaction.
@@ -326,6 +329,9 @@ class AckHandler:
             if uid not in self._recorder.untraced_queues:
                 kind: EventKind = "rejected" if outcome == "reject" else "requeued"
                 self._recorder.on_settled(uid, self.client_identity, kind, sequences)
+            if consumer.key_header and outcome in ("requeue", "failed requeue"):
+                at_limit = EndKeysAtLimit(sequences, outcome != "requeue", consumer.is_subscribed)
+                send_to_queue(self._connection, uid, at_limit)
             if outcome == "failed requeue":
                 send_to_queue(self._connection, uid, MarkFailed(consumer.number, sequences))
             if outcome in ("requeue", "failed requeue"):
@@ -455,5 +461,9 @@ class AckHandler:
             yield
         for consumer, uid in uids.items():
             seen = held.get(consumer, ()) if is_unacked_complete else None
+            # A session keeps its messages until it is resumed.
+            if seen and consumer.key_header and (not consumer.session or consumer.session.is_ended):
+                at_limit = EndKeysAtLimit(seen, is_failure=True, has_taker=False)
+                send_to_queue(self._connection, uid, at_limit)
             send_to_queue(self._connection, uid, Detach(consumer, seen))
             yield

@@ -15,6 +15,7 @@ from leveret.broker.queues.messages import (
     ConfirmedSettle,
     Detach,
     EndKeys,
+    EndKeysAtLimit,
     LocalConsumer,
     Settle,
 )
@@ -44,6 +45,7 @@ MessageToQueue = (
     | StreamCredit
     | Detach
     | EndKeys
+    | EndKeysAtLimit
     | Settle
     | ConfirmedSettle
     | MarkFailed

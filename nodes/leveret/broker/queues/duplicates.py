@@ -23,6 +23,7 @@ from leveret.extensions.parts import (
 )
 
 from .dead_letters import DeadLetterCopy
+from .replicated.incoming import exceeds
 from .replicated.seen_keys import MessageKey
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from leveret.broker.publishing.batch import PublishBatch
 
     from .features import QueueFeatures
+    from .messages import EndKeysAtLimit
     from .replicated.state import QueueState
 
 DIGEST_BYTES: Final = 16
@@ -106,18 +108,39 @@ def _read_count(header: bytes, name: bytes) -> int | None:
     return None
 
 
-def on_last_delivery(
-    sequences: Iterable[int], state: QueueState, features: QueueFeatures, *, lag: int
+def dropped_on_return(
+    returning: EndKeysAtLimit, state: QueueState, features: QueueFeatures, *, lag: int
 ) -> list[int]:
-    """Return the messages that a limit may drop if they return.
+    """Return the returning messages that a limit may drop.
 
     lag: how many returns of a message `state` may have missed.
     """
-    failures_max = math.inf if features.delivery_limit is None else features.delivery_limit
-    returns_max = math.inf if features.acquired_limit is None else features.acquired_limit
-    return [
-        one
-        for one in sequences
-        if state.failure_count(one) + lag >= failures_max
-        or state.requeue_counts.get(one, 0) + lag >= returns_max
-    ]
+    failures_max = _or_infinite(features.delivery_limit)
+    if features.is_quorum and not returning.is_failure:
+        failures_max = math.inf
+    returns_max = _or_infinite(features.acquired_limit)
+    dropped: list[int] = []
+    ready: list[int] = []
+    for one in sorted(returning.sequences):
+        is_last = (
+            state.failure_count(one) + lag >= failures_max
+            or state.requeue_counts.get(one, 0) + lag >= returns_max
+        )
+        (dropped if is_last else ready).append(one)
+    if returning.has_taker or not features.drops_head:
+        return dropped
+    # They return to the head, so they are the first to overflow.
+    sizes = [state.attribute("body", one) for one in ready]
+    count = state.live_count - max(state.exempt_count - len(ready), 0)
+    size = state.body_bytes - max(state.exempt_bytes - sum(sizes), 0)
+    for one, body_bytes in zip(ready, sizes, strict=True):
+        if not exceeds((features.max_length, features.max_length_bytes), count, size):
+            break
+        dropped.append(one)
+        count -= 1
+        size -= body_bytes
+    return dropped
+
+
+def _or_infinite(limit: int | None) -> float:
+    return math.inf if limit is None else limit

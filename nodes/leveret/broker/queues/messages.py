@@ -451,6 +451,18 @@ class EndKeys(msgspec.Struct):
     are_dropped: bool
 
 
+class EndKeysAtLimit(msgspec.Struct):
+    """Like `EndKeys`, for those of a client's returning messages that a limit will drop.
+
+    is_failure: the return counts toward a quorum queue's delivery limit.
+    has_taker: their consumer is still subscribed, so they need no room in the queue.
+    """
+
+    sequences: Sequence[int]
+    is_failure: bool
+    has_taker: bool
+
+
 class ConfirmedSettle(msgspec.Struct):
     """Asks a queue to remove acknowledged messages, and to confirm once the removal is stored.
 

@@ -35,7 +35,7 @@ from . import protocol
 from .actions.action import LeaderAction, NotLeader
 from .actions.move import ResumeMove
 from .dead_letters import DeadLetter
-from .duplicates import on_last_delivery
+from .duplicates import dropped_on_return
 from .enqueue_batcher import EnqueueBatcher
 from .forwarding import has_room
 from .interfaces import QueueActorState, QueueContext, QueueLog
@@ -54,6 +54,7 @@ from .messages import (
     ConfirmedSettle,
     Detach,
     EndKeys,
+    EndKeysAtLimit,
     Get,
     GetCounts,
     LeaderTimerFired,
@@ -92,6 +93,7 @@ QueueMessage = (
     | Settle
     | ConfirmedSettle
     | EndKeys
+    | EndKeysAtLimit
     | protocol.FromChannel
     | Get
     | GetCounts
@@ -323,8 +325,6 @@ class QueueActor(Actor[QueueMessage]):
             case protocol.Release():
                 self._proxy.release(message)
             case protocol.Requeue():
-                if self._features.deduplication is not None and message.delivered:
-                    self._end_keys_at_limit(message.sequences)
                 self._proxy.requeue(
                     message.consumer, message.sequences, delivered=message.delivered
                 )
@@ -368,6 +368,11 @@ class QueueActor(Actor[QueueMessage]):
                     )
             case EndKeys(sequences, are_dropped):
                 self._end_keys(sequences, are_dropped=are_dropped)
+            case EndKeysAtLimit():
+                if (state := self._log.queue_state(self.uid)) is not None:
+                    lag = 0 if self._log.is_leader else 1
+                    dropped = dropped_on_return(message, state, self._features, lag=lag)
+                    self._end_keys(dropped, are_dropped=True)
             case protocol.SessionReported():
                 if not self._is_released:
                     self._proxy.report_session(message)
@@ -559,13 +564,6 @@ class QueueActor(Actor[QueueMessage]):
     def _end_keys(self, sequences: Sequence[int], *, are_dropped: bool) -> None:
         state = self._log.queue_state(self.uid)
         self._actor_state.end_keys(sequences, state, are_dropped=are_dropped)
-
-    def _end_keys_at_limit(self, sequences: Sequence[int]) -> None:
-        """Free the keys of returning messages that the leader is about to drop."""
-        if (state := self._log.queue_state(self.uid)) is not None:
-            lag = 0 if self._log.is_leader else 1
-            if last := on_last_delivery(sequences, state, self._features, lag=lag):
-                self._end_keys(last, are_dropped=True)
 
     def _send_in_parts(self, body: protocol.ListsSequences, *, is_urgent: bool = True) -> None:
         for part in split_for_peer_message(body.sequences):
