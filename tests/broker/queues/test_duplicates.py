@@ -13,6 +13,7 @@ import trio
 from leveret.amqp.fields import Long, encode_table
 from leveret.broker.queues.ended_messages import EndedMessages
 from leveret.broker.queues.features import resolve_features
+from leveret.broker.queues.leader.settler import Settler
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.machine import ShardMachine
@@ -489,3 +490,29 @@ async def test_the_duplicate_of_a_held_message_pushes_out_no_other(limit, *, dur
         await send(channel, *"bcdadca")
 
         assert await drain(channel) == "c d"
+
+
+async def test_a_dead_letter_that_returns_has_its_key_again() -> None:
+    back = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q"}
+    async with queue(FOR_A_MINUTE | back) as channel:
+        await send(channel, "a")
+        await (await channel.get("q")).reject(requeue=False)
+        await trio.sleep(1)
+        await send(channel, "a")
+
+        assert await drain(channel) == "a"
+
+
+@pytest.mark.parametrize("limit", [{"x-max-length": 2}, {"x-max-length-bytes": 2}])
+async def test_a_message_whose_drop_waits_for_the_replicas_keeps_no_key(limit: Any) -> None:
+    async with queue(ON | limit) as channel:
+        with patch.object(Settler, "_when_safe") as when_safe:
+            await send(channel, *"abc")
+            await channel.declare_queue("q", passive=True)  # The leader looks at its limit again.
+            await trio.sleep(1)
+            await send(channel, "a")
+        for call in when_safe.call_args_list:
+            _, remove = call.args
+            remove()
+
+        assert await drain(channel) == "c a"

@@ -46,19 +46,18 @@ def read_keys(
     keys = []
     for batch in batches:
         numbering = batch.publisher_sequence
-        is_repeat = (
-            batch.is_repeat
-            or (isinstance(batch, DeadLetterCopy) and batch.is_returning_to(uid))
-            or (numbering is not None and numbering.is_processor_of(uid))
-        )
+        is_repeat = batch.is_repeat or (numbering is not None and numbering.is_processor_of(uid))
+        is_returning = isinstance(batch, DeadLetterCopy) and batch.is_returning_to(uid)
         # Several processors may each make a result from one message, and inherit its key.
         sender = batch.sender.connection
         scope = sender.encode(errors="replace") if sender.startswith(PROCESSOR_PREFIX) else b""
         for record in batch.records:
             try:
-                keys.append(_read_key(Record(record).header, features, scope, is_repeat=is_repeat))
+                key = _read_key(Record(record).header, features, scope, is_repeat=is_repeat)
             except AmqpError:
-                keys.append(None)  # a malformed table has no key
+                key = None  # a malformed table has no key
+            # A dead letter's key has ended, so its time starts again.
+            keys.append(key._replace(is_repeat=True) if key and is_returning else key)
     return keys
 
 

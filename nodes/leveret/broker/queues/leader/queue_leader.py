@@ -550,7 +550,8 @@ class QueueLeader(Leader):
         if not features.drops_head:
             settler.update_limit_exemption(self.dispatcher.idle_credit())
             return
-        if features.deduplication is not None:  # Before the drop, so that the excess isn't exempt.
+        # A message on its way out must not count as exempt, or its key would keep a new one out.
+        if features.deduplication is not None and not settler.is_dropping:
             settler.update_limit_exemption(0)
         if excess := self._overflow.withdraw_excess():
             settler.dead_letter_or_drop(excess, "maxlen")

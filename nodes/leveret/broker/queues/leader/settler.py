@@ -57,6 +57,7 @@ class Settler:
         self._rule_check = rule_check
         self._log = log
         self._context = context
+        self._undropped_count = 0
         self._removals_awaiting_commit = 0
         self.limit_exemption = LimitExemption(self._uid, log, context)
         self.annotations = MessageAnnotations(log, context)
@@ -70,10 +71,16 @@ class Settler:
             annotations=self.annotations,
         )
 
+    @property
+    def is_dropping(self) -> bool:
+        """Whether some withdrawn messages wait for the replicas, or for their dead letters."""
+        return bool(self._undropped_count or self.dead_letterer.in_flight)
+
     def dead_letter_or_drop(self, sequences: Sequence[int], reason: DeadLetterReason) -> None:
         """Dead-letter withdrawn messages, or drop them if there is no dead-letter exchange."""
         if sequences:
             features = self._messages.features
+            self._undropped_count += len(sequences)
             self._when_safe(sequences, partial(self._remove, sequences, reason, features))
 
     def drop_expired(self, sequences: Sequence[int]) -> None:
@@ -105,6 +112,7 @@ class Settler:
         self, sequences: Sequence[int], reason: DeadLetterReason, old: QueueFeatures
     ) -> None:
         """Remove the messages, unless their rule has changed since they were withdrawn."""
+        self._undropped_count -= len(sequences)
         new = self._messages.features
         if reason == "maxlen" and (old.limit, old.drops_head) != (new.limit, new.drops_head):
             self._messages.restore_to_ready(sequences, delivered=True)
