@@ -71,6 +71,8 @@ class JobContext(CoreContext):
     runs_with_revocations: RunRequests = field(default_factory=RunRequests)
     cancelled_runs: RunRequests = field(default_factory=RunRequests)
     """The runs whose wake-ups should overtake the others, in the queues that this node leads."""
+    unfinished_revocations: RunRequests = field(default_factory=RunRequests)
+    """Instead of runs, the revoked keys that may have further calls in queues without a worker."""
     calls: CallIndex
     trashes_without_calls: set[int] = field(default_factory=set)
     """The trashes whose last step has found only ordinary messages, and has read them all."""

@@ -14,7 +14,7 @@ from .revocations.confirmation import report_when_confirmed
 from .revocations.requests import serve_revocations
 from .trash.emptier import empty_trashes
 from .unique_keys.requests import ClusterKeyInspector
-from .unrunnable import end_revoked
+from .unrunnable import end_revoked, finish_revoked
 from .workflows.admission import RunAdmission
 from .workflows.cleaner import RunCleaner
 from .workflows.expiry import is_replaceable_run
@@ -59,6 +59,7 @@ class JobService:
         nursery.start_soon(serve_revoked_steps, context)
         nursery.start_soon(empty_trashes, context)
         nursery.start_soon(report_when_confirmed, context)
+        nursery.start_soon(finish_revoked, context)
 
     async def is_replaceable_run(self, history: Queue, replacing_id: object) -> bool:
         return await is_replaceable_run(self._context, history, replacing_id)

@@ -7,11 +7,12 @@ then stores the same states again.
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
+from math import inf
 from typing import Final, NamedTuple
 
 import trio
@@ -32,6 +33,7 @@ from leveret.jobs.revocations.waiting_calls import find_calls
 from leveret.jobs.search import Match, Searched, search_node
 from leveret.jobs.trash.dropped_call import DroppedCall, read_dropped_call
 from leveret.node.operations.cluster_wide import call_all_nodes
+from leveret.node.operations.errors import OperationError
 from leveret.node.operations.operation import node_operation
 from leveret.task_protocol import states
 from leveret.task_protocol.call_keys import follower_key, job_key
@@ -56,6 +58,7 @@ from leveret.task_protocol.revocations import (
 
 SEARCH_TIMEOUT_S: Final = 1.0
 RPC_TIMEOUT_S: Final = 2.0
+RETRY_DELAY_S: Final = 5.0
 CLOCK_MARGIN_S: Final = 1.0
 """A worker that starts later must find the call expired by its own clock, too."""
 
@@ -84,7 +87,7 @@ async def end_revoked(context: JobContext, vhost: str, request: Revoke) -> None:
     """End such calls if a revocation that was just stored reaches them."""
     ids = request.ids if request.reports else []  # or else the caller stores their states
     keys = [*ids, *map(job_key, ids), *stamp_keys(json.loads(request.stamps))]
-    await _end_unrunnable(context, vhost, keys)
+    await _end_unrunnable(context, vhost, keys, must_finish=True)
 
 
 async def end_if_unrunnable(context: JobContext, vhost: str, ids: Collection[str]) -> set[str]:
@@ -92,20 +95,59 @@ async def end_if_unrunnable(context: JobContext, vhost: str, ids: Collection[str
     return await _end_unrunnable(context, vhost, [*ids, *map(follower_key, ids)])
 
 
-async def _end_unrunnable(context: JobContext, vhost: str, keys: Collection[str]) -> set[str]:
-    """Give up after a second. The next reader of a call that is left tries again."""
+async def finish_revoked(context: JobContext) -> None:
+    """End the calls that their revocations had no time for, until cancelled."""
+    while True:
+        await context.unfinished_revocations.is_pending.wait()
+        by_vhost = defaultdict[str, list[str]](list)
+        for vhost, key in context.unfinished_revocations.take():
+            by_vhost[vhost].append(key)
+        for vhost, keys in by_vhost.items():
+            if not await _search(context, vhost, keys, inf, lambda _: None):
+                await trio.sleep(RETRY_DELAY_S)
+                # Another node may lead the queue by now.
+                await _end_unrunnable(context, vhost, keys, must_finish=True)
+
+
+async def _end_unrunnable(
+    context: JobContext, vhost: str, keys: Collection[str], *, must_finish: bool = False
+) -> set[str]:
+    """Return after a second. The next reader of a call that is left tries again.
+
+    must_finish: whether the nodes then go on in the background.
+    """
     if not (keys and has_trashes(context.catalog.model, vhost)):
         return set()
     replies, _ = await call_all_nodes(
-        context, end_local_unrunnable, timeout_s=RPC_TIMEOUT_S, vhost=vhost, keys=list(keys)
+        context,
+        end_local_unrunnable,
+        timeout_s=RPC_TIMEOUT_S,
+        vhost=vhost,
+        keys=list(keys),
+        must_finish=must_finish,
     )
     return set().union(*replies.values())
 
 
 @node_operation("node end_unrunnable_calls")
-async def end_local_unrunnable(context: JobContext, vhost: str, keys: list[str]) -> list[str]:
+async def end_local_unrunnable(
+    context: JobContext, vhost: str, keys: list[str], *, must_finish: bool
+) -> list[str]:
     """Search the queues that this node leads."""
     ended: list[str] = []
+    if not await _search(context, vhost, keys, SEARCH_TIMEOUT_S, ended.extend) and must_finish:
+        context.unfinished_revocations.add(vhost, keys)
+    return ended
+
+
+async def _search(
+    context: JobContext,
+    vhost: str,
+    keys: Collection[str],
+    timeout_s: float,
+    on_ended: Callable[[list[str]], None],
+) -> bool:
+    """End the calls in batches, and return whether all have been read."""
 
     def has_no_worker(queue: Queue) -> bool:
         is_ordinary = queue.uid not in context.services.system_queues
@@ -115,13 +157,11 @@ async def end_local_unrunnable(context: JobContext, vhost: str, keys: list[str])
         calls = await _find_unrunnable(context, queue, matches)
         # Any worker that comes from now on knows of the revocations that were just read.
         if calls and has_no_worker(queue):
-            ended.extend(await _end(context, vhost, calls))
+            on_ended(await _end(context, vhost, calls))
 
-    with trio.move_on_after(SEARCH_TIMEOUT_S):
-        await search_node(
-            context, vhost, keys, Searched(), visit, timeout_s=SEARCH_TIMEOUT_S, only=has_no_worker
-        )
-    return ended
+    result = Searched()
+    await search_node(context, vhost, keys, result, visit, timeout_s=timeout_s, only=has_no_worker)
+    return result.is_complete
 
 
 async def _find_unrunnable(
@@ -200,7 +240,7 @@ async def _end(context: JobContext, vhost: str, calls: Sequence[_Unrunnable]) ->
     }
     keys = {*own, *ids, *map(follower_key, shareable)}
     if not (found := await find_calls(context, vhost, keys, "find")).is_complete:
-        return []
+        raise OperationError("unavailable", "not all nodes have searched their queues")
     skipped = {id_ for id_, _ in found.holders} | (found.names.keys() - own.keys())
     if any(len(uids) > own[id_] for id_, uids in found.queues.items()):
         skipped |= shareable
