@@ -6,6 +6,8 @@ import pytest
 import trio
 
 from leveret.client import connect
+from leveret.jobs import search, unrunnable
+from leveret.jobs.publishing import store_messages
 from leveret.task_protocol.calls import call_message
 from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.names import RESULT_STREAM
@@ -163,3 +165,39 @@ async def test_a_stamp_ends_its_calls_unless_they_may_be_later_ones(shop):
         properties.headers["stamps"] = stamps
         await channel.publish(body, "idle", properties=properties)
         assert "PENDING" == (await shop.show(shop.app.AsyncResult(id_)))["state"]
+
+
+LATER_EXPIRIES = {
+    "chain": lambda first, late, last: first | late | last,
+    "chord": lambda first, late, last: chord([first], late | last),
+    "after a longer one": lambda first, late, last: first.set(expires=LONG_S) | late | last,
+}
+
+
+@pytest.mark.parametrize("name", LATER_EXPIRIES)
+async def test_the_callers_polls_see_the_expiry_of_a_later_task(shop, name):
+    first = shop.step("a").set(queue="celery")
+    job = LATER_EXPIRIES[name](first, shop.step("b").set(expires=3), shop.step("c"))
+    async with shop.open():
+        result = await job.send()
+        await trio.sleep(5)
+        result.ready()
+        await trio.sleep(1)
+        assert ("REVOKED", ["a"]) == (result.state, shop.ran)
+
+
+@pytest.mark.parametrize("name", ["group", "chord"])
+async def test_a_revoked_job_ends_even_if_that_outlasts_the_request(shop, monkeypatch, name):
+    async def store_slowly(*args):
+        await store_messages(*args)
+        await trio.sleep(unrunnable.SEARCH_TIMEOUT_S)
+
+    monkeypatch.setattr(search, "STEP_MESSAGES", 2)
+    monkeypatch.setattr(unrunnable, "store_messages", store_slowly)
+    parts = [shop.step(str(number)) for number in range(7)]
+    job = group(*parts, shop.step("last")) if name == "group" else chord(parts, shop.step("last"))
+    async with shop.open():
+        result = await job.send()
+        await shop.revoke(result.id)
+        await trio.sleep(10)
+        assert 8 * ["REVOKED"] == await shop.states(result)

@@ -88,9 +88,16 @@ class CallFinder:
     def note_expiry(self, task_id: str, headers: Mapping[str, object]) -> None:
         """Remember a sent call's `expires`. Without a worker, it ends only once somebody asks."""
         with suppress(ValueError):
-            expires_s = datetime.fromisoformat(str(headers["expires"])).timestamp()
-            for id_ in task_id, *job_ids(headers):
-                self.expiries[id_] = expires_s, expires_s + EXPIRED_AFTER_S
+            expires = datetime.fromisoformat(str(headers["expires"]))
+            self.may_expire(task_id, expires)
+            for id_ in job_ids(headers):
+                if id_ not in self.expiries:  # A later task may expire sooner.
+                    self.may_expire(id_, expires)
+
+    def may_expire(self, task_id: str, earliest: datetime) -> None:
+        """Let a call's readers ask about it from this time on."""
+        expires_s = earliest.timestamp()
+        self.expiries[task_id] = expires_s, expires_s + EXPIRED_AFTER_S
 
     def ask_if_expired(self, task_id: str, *, blocks: bool) -> float:
         """If it is time, ask about a call in the background. Return the seconds until the next."""

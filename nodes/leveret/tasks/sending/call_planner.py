@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
+from leveret.task_protocol import clock
 from leveret.tasks.config.call_options import (
     CONNECTION_OPTIONS,
     TASK_ATTRIBUTE_OPTIONS,
@@ -12,6 +14,7 @@ from leveret.tasks.config.call_options import (
     validate_options,
 )
 from leveret.tasks.protocol.batch import OutgoingBatch
+from leveret.tasks.protocol.message import parse_time_option
 from leveret.tasks.results.handles import GroupResult
 from leveret.tasks.support.current import current_call
 from leveret.tasks.transport.given_connections import (
@@ -19,7 +22,7 @@ from leveret.tasks.transport.given_connections import (
     without_connection,
 )
 
-from .canvas import add_options, chunks
+from .canvas import add_options, chunks, leaf_tasks
 from .checks import check_call
 from .jobs import new_job_options
 from .labels import inherit_labels
@@ -102,8 +105,24 @@ def plan_call(
                 result = only_member
         if call.subtask_type:
             inherited |= new_job_options(app, result.id, called_s)
+            _note_expiries(app, call)
         yield from plan_messages_incrementally(batch, call, app, args, kwargs, inherited)
     return Plan(call, result, batch, may_have_own_id)
+
+
+def _note_expiries(app: App, canvas: Signature) -> None:
+    """Note from when each task may have expired. Workers send the later ones, unseen from here."""
+    earliest = None
+    for task in leaf_tasks(canvas):
+        expires = task.options.get("expires", canvas.options.get("expires"))
+        if expires is None:
+            expires = getattr(app.tasks.find(task.task), "expires", None)
+        if expires is not None:
+            with suppress(ValueError):  # Sending the task reports that.
+                own = parse_time_option("expires", expires, clock.now())
+                earliest = min(filter(None, [earliest, own]))
+        if earliest is not None and task.id is not None:
+            app._results.finder.may_expire(task.id, earliest)
 
 
 def check_call_options(app: App, options: Mapping[str, Any]) -> dict[str, Any]:
