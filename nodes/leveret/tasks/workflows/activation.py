@@ -54,9 +54,10 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import STATE_HEADER, TaskMeta
 from leveret.task_protocol.revocations import revoking_ids
 from leveret.tasks import states
-from leveret.tasks.exceptions import WorkerLostError
+from leveret.tasks.exceptions import TaskRevokedError, WorkerLostError
 from leveret.tasks.execution.runner import unstorable_result_error
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.stored_errors import exception_to_dict
 from leveret.tasks.results.store import read_stored
 from leveret.tasks.support import tenants
 from leveret.tasks.support.frames import clear_frames
@@ -1152,10 +1153,11 @@ class WorkflowActivation:
         start = self._history.start
         end = self._history.end_record
         assert start is not None
+        own = await self._result_of_start(start, meta)
         first = self._wakeups[0]
         is_small = end and len(end.body) <= SMALL_RESULT_BYTES_MAX
         if first.record.id == start.id and is_small and self._worker.has_lone_run():
-            self._writer.reply_directly(first, meta)
+            self._writer.reply_directly(first, own)
             self._worker.leave_batch(self._history_queue)  # the caller may start its next run now
         wait_until_listed = self._start_listing(history.state)  # shares a sync with the result
         expires = self._workflow.keep_s < math.inf
@@ -1166,7 +1168,7 @@ class WorkflowActivation:
         # The expiry must not delete a history whose result was lost, unless that expires, too.
         if requests == [start] and start.reply_to == RESULT_STREAM and self._outlives_results():
             wakeup = messages.wakeup_message(expiry, self._history_queue, keep_ms)
-            await self._writer.reply(start, meta, wakeup)
+            await self._writer.reply(start, own, wakeup)
         else:
             for request in requests:
                 await self._reply_with_result(request, meta)
@@ -1179,6 +1181,14 @@ class WorkflowActivation:
         if self._may_leave_progress():
             await publish_confirmed(self._worker.transport, self._writer.leftover_message())
         self._is_end_reported = True
+
+    async def _result_of_start(self, start: Start, meta: TaskMeta) -> TaskMeta:
+        """Return REVOKED if a revocation has cancelled the run. A node may store that later."""
+        if self._history.state == run_states.CANCELLED and start.reply_to == RESULT_STREAM:
+            marks = json.loads(start.revocable_by or "{}")
+            if await self._worker.is_revoked(Request(self._workflow.name, start.id, headers=marks)):
+                return TaskMeta("", states.REVOKED, exception_to_dict(TaskRevokedError("revoked")))
+        return meta
 
     def _may_leave_progress(self) -> bool:
         """Return whether the result stream may keep reports for longer than the run exists."""
@@ -1199,6 +1209,8 @@ class WorkflowActivation:
     async def _reply_with_result(self, request: Record, meta: TaskMeta) -> None:
         if isinstance(request, Signal):
             await self._writer.refuse(request, "has ended without answering this update")
+        elif isinstance(request, Start):
+            await self._writer.reply(request, await self._result_of_start(request, meta))
         else:
             await self._writer.reply(request, meta)
 
