@@ -81,6 +81,17 @@ class Call:
         return any(call.is_rerun for call in (self, *self.ancestors))
 
     @property
+    def may_be_revoked_again(self) -> bool:
+        """Whether it may become REVOKED once its result has expired.
+
+        A revoke does that to any unknown ID. And a chord's body, which one part has failed, still
+        follows the other parts, so it ends again with one that is removed later.
+        """
+        chords = [one.ancestors for one in (self, *self.ancestors) if len(one.predecessors) > 1]
+        has_lost_part = any(one.may_be_stopped for parts in chords for one in parts)
+        return self.is_revoked or (has_lost_part and not self.starts)
+
+    @property
     def possible_states(self) -> set[str]:
         """The final states that it may have when everything has come to rest."""
         before = [call.possible_states for call in self.predecessors]
@@ -163,9 +174,9 @@ class Model:
             self.require(not is_last, rule, call)
             return
         self.note(f"is {state} for {reader}", call)
-        is_forgotten = state == UNKNOWN or (state == REVOKED and call.is_revoked)
+        is_forgotten = state == UNKNOWN or (state == REVOKED and call.may_be_revoked_again)
         if is_forgotten and self.may_have_expired(call):
-            return  # A revoke makes an unknown ID REVOKED.
+            return
         if state == UNKNOWN and any(one.may_be_lost for one in (call, *call.ancestors)):
             return
         may_be_outdated = call.may_be_replaced and (not is_last or self.may_have_expired(call))

@@ -195,11 +195,12 @@ class World:
         state = NO_END
         call.waiting_readers.add(reader)
         with trio.move_on_after(PATIENCE_S if is_last else inf):
+            result = app.AsyncResult(call.id)
             try:
-                await app.AsyncResult(call.id)
+                await result
                 state = SUCCESS
-            except TaskRevokedError:
-                state = REVOKED
+            except TaskRevokedError:  # A chord's body that is a group fails with its part's error.
+                state = FAILURE if app._results.cache.status(call.id) == FAILURE else REVOKED
             except ValueError, ChordError, Cancelled:
                 state = FAILURE
             except LookupError:
