@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.transport import Format
 
+from .queues.leader.queue_leader import QueueLeader
 from .queues.replicated import commands
 from .queues.replicated.balance import DROP_CODES, Reason, decode_removal, encode_removal
 from .queues.replicated.ranges import to_ranges
@@ -22,11 +23,11 @@ if TYPE_CHECKING:
 
 _BY_OPERATOR: Final[frozenset[Reason]] = frozenset({"purged", "cancelled", "deleted"})
 _TRASHED_REASONS: Final[dict[SystemKind | None, frozenset[Reason]]] = {
-    None: _BY_OPERATOR | {"expired", "maxlen", "delivery_limit"},
+    None: _BY_OPERATOR | {"expired", "maxlen", "delivery_limit", "rejected"},
     "delayed": _BY_OPERATOR | {"expired", "maxlen"},
     "failed": _BY_OPERATOR,  # These calls have ended, but their output goes with them.
 }
-"""By the kind of queue, the drops that leave work to do. A consumer ends what it rejects."""
+"""By the kind of queue, the drops that leave work to do."""
 
 
 def has_trashes(model: CatalogModel, vhost: str) -> bool:
@@ -47,13 +48,23 @@ def goes_to_trash(
 def trash_deleted_queue(
     log: QueueLog, state: QueueState, vhost: str, leader: LeaderStatus | None
 ) -> None:
-    """Move a deleted queue's messages to its trash, except those that a worker may be running."""
+    """Move a deleted queue's messages to its trash, and mark those that a worker may be running.
+
+    Other consumers can't be asked whether they still run a call, so their messages stay out.
+    """
     in_use = _possibly_held(state) if leader is None else to_ranges(leader.list_in_use())
     firsts = [1, *(high + 1 for _, high in in_use)]
     lasts = [*(low - 1 for low, _ in in_use), UNBOUNDED]
     ranges = [(first, last) for first, last in zip(firsts, lasts, strict=True) if first <= last]
-    command = commands.drop(state.uid, ranges, encode_removal("deleted"), vhost)
-    log.submit(command, lambda _: None)
+    code = encode_removal("deleted")
+    log.submit(commands.drop(state.uid, ranges, code, vhost), lambda _: None)
+    if isinstance(leader, QueueLeader):
+        of_workers = to_ranges(leader.messages.list_resumable())
+    else:
+        of_workers = [] if state.sessions is None else in_use
+    if of_workers:
+        held = commands.MoveDeliveredToTrash(state.uid, commands.to_bounds(of_workers), vhost, code)
+        log.submit(held.encode(), lambda _: None)
 
 
 def _possibly_held(state: QueueState) -> list[Range]:

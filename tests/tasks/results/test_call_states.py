@@ -9,7 +9,7 @@ import trio
 
 from leveret.client import connect
 from leveret.extensions.call_states import GetCallStates
-from leveret.jobs import call_states
+from leveret.jobs import whereabouts
 from leveret.node.operations.table import SUPERUSER
 from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.names import RESULT_STREAM
@@ -182,7 +182,7 @@ async def test_a_call_that_will_still_end_is_awaited(app, nap, leveret_worker, q
 async def test_a_call_that_passes_through_a_worker_is_not_absent(
     app, early, leveret_worker, monkeypatch
 ):
-    search = call_states._search
+    search = whereabouts._search
     call = early.s().set(task_id=new_untagged_id(), ignore_result=True)
 
     async def search_and_miss(*args, **options):
@@ -191,7 +191,7 @@ async def test_a_call_that_passes_through_a_worker_is_not_absent(
         await trio.sleep(0.5)
         return found
 
-    monkeypatch.setattr(call_states, "_search", search_and_miss)
+    monkeypatch.setattr(whereabouts, "_search", search_and_miss)
     async with leveret_worker(app):
         with trio.move_on_after(30):
             await app.AsyncResult(call.id)
@@ -243,7 +243,7 @@ async def test_only_a_proof_ends_a_wait(app, nap, leveret_broker, monkeypatch, q
                 await channel.declare_queue("celery@fox.celery.pidbox")
                 await channel.bind_queue("celery@fox.celery.pidbox", "celery.pidbox")
         else:  # it takes no commands
-            monkeypatch.setattr(call_states, "ask_workers", lambda *_: completed({}))
+            monkeypatch.setattr(whereabouts, "ask_workers", lambda *_: completed({}))
         with trio.move_on_after(60):
             await app.AsyncResult(new_untagged_id())
         app._transports.buffers.clear()

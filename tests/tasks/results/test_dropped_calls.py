@@ -11,13 +11,13 @@ from leveret.client import Properties, connect
 from leveret.jobs import search
 from leveret.jobs.lookup import look_up
 from leveret.jobs.revocations.confirmation import read_states
-from leveret.jobs.trash import emptier, final_states
+from leveret.jobs.trash import delivered_calls, emptier, final_states
 from leveret.node.operations.errors import OperationError
 from leveret.node.operations.table import SUPERUSER
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX, RESULT_STREAM
-from leveret.task_protocol.results import CALL_NUMBER_HEADER, TaskMeta
+from leveret.task_protocol.results import CALL_NUMBER_HEADER, REUSABLE_HEADER, TaskMeta
 from leveret.tasks import chain, chord
-from leveret.tasks.exceptions import Reject, TaskRevokedError, UnknownCall
+from leveret.tasks.exceptions import Ignore, Reject, TaskRevokedError, UnknownCall
 from leveret.tasks.results.cache import describe_run, state_message
 from leveret.testing.tasks import worker
 from leveret.transport.formats import NEWEST_FORMAT, Format
@@ -437,8 +437,12 @@ async def test_a_wait_for_a_lost_call_ends(app, feed, leveret_drops, loss, state
                 await here.api.call("DELETE", "/api/queues/%2F/idle")
             else:
                 await held.reject(requeue=False)
-        # After a custom state, a task may leave it to a program to store the result.
-        outcome = trio.move_on_after(90) if state == "APPROVING" else pytest.raises(UnknownCall)
+        if loss == "rejected":
+            outcome = pytest.raises(TaskRevokedError)
+        elif state == "APPROVING":  # This consumer may leave it to a program to store the result.
+            outcome = trio.move_on_after(90)
+        else:
+            outcome = pytest.raises(UnknownCall)
         with trio.fail_after(100), outcome:
             await app.AsyncResult(id_)
 
@@ -564,6 +568,102 @@ async def test_a_worker_ends_a_call_that_it_cannot_give_back(
             else:
                 await assert_revoked(waiting.parent, waiting)
             life.stop()
+
+
+@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize("arguments", [{}, DEAD_END])
+async def test_a_rejected_call_is_revoked(leveret_drops, arguments, durable):
+    leveret_drops.expect("rejected", "farm", count=3)
+    async with farm(durable=durable, **arguments) as (here, channel):
+        await channel.publish(b"", "farm")
+        await send(channel, "a", ignore_result=False)
+        await send(channel, "perhaps ignored")
+        for _ in range(3):
+            await (await channel.get("farm")).reject(requeue=False)
+        assert {"a"} == await revoked(here, "a", "perhaps ignored")
+
+
+async def test_a_rejected_call_ends_after_a_restart_with_its_chord(app, feed, leveret_drops):
+    leveret_drops.expect("rejected", "celery")
+    async with farm() as (here, channel):
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            await chord([feed.si(), feed.si()], feed.si().set(task_id="body")).send()
+        await (await channel.get("celery")).reject(requeue=False)
+        await trio.sleep(0.5)
+        await here.cluster.stop(1)
+        await here.cluster.start(1)
+        assert {"body"} == await revoked(here, "body")
+
+
+@pytest.mark.parametrize("delay_s", [0, 1, 10])
+async def test_a_consumer_may_store_a_failure_after_its_reject(leveret_drops, delay_s):
+    leveret_drops.expect("rejected", "farm")
+    async with farm() as (here, channel):
+        await send(channel, "a", ignore_result=False)
+        await (await channel.get("farm")).reject(requeue=False)
+        await trio.sleep(delay_s)
+        assert (delay_s == 10) == bool(await read_states(here.parts[1], "/", ["a"]))
+        report = state_message(TaskMeta("a", "FAILURE"), RESULT_STREAM, "a", "json")
+        report.properties.headers[REUSABLE_HEADER] = True  # as for Celery's workers
+        await channel.publish(report.body, RESULT_STREAM, properties=report.properties)
+        assert not await revoked(here, "a")
+
+
+@asynccontextmanager
+async def deleted_under_worker(app, job, nodes=1):
+    """Delete the queue of a worker that runs a job. Yield the cluster, the worker and a result."""
+    async with managed(nodes) as here, trio.open_nursery() as nursery:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            life = Life(app)
+            await nursery.start(life.run)
+            result = await job.send()
+            await trio.sleep(1)
+            await here.api.call("DELETE", "/api/queues/%2F/celery")
+            yield here, life, result
+            life.kill()
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
+async def test_a_call_ends_if_its_worker_dies_after_its_queue(
+    app, feed, leveret_drops, monkeypatch, nodes
+):
+    monkeypatch.setattr(delivered_calls, "DOUBT_S", 20)
+    leveret_drops.expect("deleted", "celery")
+    job = chain(feed.si(100), feed.si())
+    async with deleted_under_worker(app, job, nodes) as (here, life, result):
+        await trio.sleep(25)
+        assert not await read_states(here.parts[1], "/", [result.id])
+        assert {"other": "absent"} == await look_up(here.parts[1], "/", ["other"])
+        life.kill()
+        with trio.fail_after(30), pytest.raises(TaskRevokedError):
+            await result
+        assert {result.parent.id} == await revoked(here, result.parent.id)
+
+
+@pytest.mark.parametrize("way", ["ignore_result", "Ignore", "forget", "retry", "replace"])
+async def test_a_call_that_outlives_its_queue_needs_no_result(
+    app, feed, leveret_drops, monkeypatch, way
+):
+    @app.task(name="quiet", bind=True, ignore_result=way == "ignore_result")
+    async def quiet(task):
+        await trio.sleep(5)
+        if way == "Ignore":
+            raise Ignore
+        if way == "retry":
+            raise task.retry(countdown=1_000)
+        if way == "replace":
+            task.replace(chain(feed.si().set(queue="idle"), feed.si()))
+
+    monkeypatch.setattr(delivered_calls, "DOUBT_S", 5)
+    leveret_drops.expect("deleted", "celery")
+    async with deleted_under_worker(app, quiet.si()) as (here, _, result):
+        if way == "forget":
+            await result
+            await trio.to_thread.run_sync(result.forget)
+        await trio.sleep(10)
+        assert not await revoked(here, result.id)
 
 
 @pytest.mark.parametrize("shared", ["callback", "ID"])

@@ -50,12 +50,20 @@ MISTAKES = {
         "an accepted call is known until its result expires",
     ),
     "a deleted queue skips the trash": (
-        SourceEdit("leveret.broker.queue_trash:trash_deleted_queue", "log.submit(", "("),
+        SourceEdit(
+            "leveret.broker.queue_trash:trash_deleted_queue", "log.submit(commands", "(commands"
+        ),
         3,
         "each accepted call ends",
     ),
 }
 """Each with the first seed to try, which once found it, and a rule that it breaks."""
+SAFETY_NETS = {
+    "a worker gives a call back to its deleted queue": [
+        SourceEdit("leveret.broker.queue_trash:trash_deleted_queue", "if of_workers:", "if False:")
+    ]
+}
+"""These edits remove what would make up for a mistake."""
 
 
 @pytest.fixture
@@ -78,7 +86,7 @@ def test_a_planted_mistake_is_found(name):
     edit, first_seed, rule = MISTAKES[name]
     seeds = range(first_seed, first_seed + SEEDS_MAX)
 
-    with source_edits_applied([edit]):
+    with source_edits_applied([edit, *SAFETY_NETS.get(name, ())]):
         assert any(rule in find_broken_rules(seed) for seed in seeds)
 
 

@@ -19,6 +19,7 @@ class DroppedCall(NamedTuple):
     is_pending: whether it is known not to have ended, even if it has no stored state.
     is_only_copy: False if another queue may have given the call to a worker.
     is_discarded_failure: whether an operator has removed it from the failed calls.
+    may_fail_later: whether its consumer may still store a failure, which should then count.
     """
 
     call: Call
@@ -26,6 +27,7 @@ class DroppedCall(NamedTuple):
     is_pending: bool
     is_only_copy: bool
     is_discarded_failure: bool
+    may_fail_later: bool = False
 
 
 def read_dropped_call(

@@ -24,13 +24,14 @@ from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.logs.transient import LocalTransientLog
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.ranges import to_ranges
-from leveret.broker.queues.replicated.state import Location, QueueState
+from leveret.broker.queues.replicated.state import Location
 from leveret.broker.queues.replicated.trash import source_uid
 from leveret.jobs.context import JobContext
 from leveret.node.operations.errors import OperationError
 from leveret.storage import DamagedEntry, EntryView
 from leveret.task_protocol.names import RESULT_STREAM
 
+from .delivered_calls import DeliveredCalls, expects_result
 from .dropped_call import DroppedCall, read_dropped_call
 from .final_states import STEP_CALLS, end_calls
 
@@ -52,24 +53,33 @@ REMEMBERED_TRASHES_MAX: Final = 1_000
 async def empty_trashes(context: JobContext) -> None:
     """Let the trashes take turns, until cancelled."""
     logs = context.services.logs
+    waits: dict[int, DeliveredCalls] = {}
     while True:
         logs.trash_found = trio.Event()
-        if not (trashes := logs.list_trashes()):
+        trashes = logs.list_trashes()
+        waits = {uid: waits[uid] for _, uid in trashes if uid in waits}
+        if not trashes:
             await logs.trash_found.wait()
             continue
-        counts = [await _try_step(context, *trash) async for trash in paced(trashes)]
+        counts = [0]
+        async for queue_log, uid in paced(trashes):
+            if (trash := queue_log.queue_state(uid)) is not None:
+                if uid not in waits or waits[uid].trash is not trash:
+                    waits[uid] = DeliveredCalls(context, trash)
+                counts.append(await _try_step(context, queue_log, waits[uid]))
         if max(counts) < STEP_CALLS:
             await trio.sleep(PAUSE_S if any(counts) else RETRY_DELAY_S)
 
 
-async def _try_step(context: JobContext, queue_log: Shard | LocalTransientLog, uid: int) -> int:
+async def _try_step(
+    context: JobContext, queue_log: Shard | LocalTransientLog, wait: DeliveredCalls
+) -> int:
     """Return how many messages have left the trash."""
-    trash = queue_log.queue_state(uid)
-    if trash is None or not queue_log.is_leader or _is_being_purged(context, source_uid(uid)):
+    if not queue_log.is_leader or _is_being_purged(context, source_uid(wait.trash.uid)):
         return 0
     try:
         with trio.move_on_after(STEP_TIMEOUT_S):
-            return await _Step(context, queue_log, trash).run()
+            return await _Step(context, queue_log, wait).run()
     except (OperationError, AmqpError) as error:
         log.debug("the calls of some dropped messages can't end yet: %s", error)
     except Exception:
@@ -88,15 +98,19 @@ class _Step:
     """Handles the first messages of a trash."""
 
     def __init__(
-        self, context: JobContext, queue_log: Shard | LocalTransientLog, trash: QueueState
+        self, context: JobContext, queue_log: Shard | LocalTransientLog, wait: DeliveredCalls
     ) -> None:
         self._context = context
         self._log = queue_log
-        self._trash = trash
+        self._trash = trash = wait.trash
+        self._wait = wait
+        self._due_stop = wait.due_stop()
         self._leader_epoch = queue_log.leader_epoch
         self._next_sequence = 0
         self._sequences: list[int] = []
         self._calls: list[DroppedCall] = []
+        self._delivered: dict[int, DroppedCall] = {}
+        self._waiting: set[int] = set()
         self._call_bytes = 0
         access = context.services.access
         self._is_trusted = cache(partial(access.writers_reach_all_queues, trash.vhost))
@@ -106,7 +120,8 @@ class _Step:
         async for _ in paced(range(0, min(trash.live_count, STEP_MESSAGES), READ_MESSAGES)):
             if not self._is_current:
                 return 0
-            if len(self._calls) >= STEP_CALLS or self._call_bytes >= STEP_BYTES:
+            call_count = len(self._calls) + len(self._delivered) + len(self._waiting)
+            if call_count >= STEP_CALLS or self._call_bytes >= STEP_BYTES:
                 break
             self._read_some()
         self._note_calls()
@@ -117,17 +132,35 @@ class _Step:
         await _wait_for(self._log.call_when_committed)
         if not self._is_current:
             return 0
-        if self._calls and self._context.catalog.model.queue(trash.vhost, RESULT_STREAM):
-            await end_calls(self._context, trash.vhost, self._calls)
+        if self._context.catalog.model.queue(trash.vhost, RESULT_STREAM):
+            await self._end_calls()
+        if trash.live_count and not self._sequences:
+            return 0
         command = commands.EmptyTrash(trash.uid, commands.to_bounds(to_ranges(self._sequences)))
         await _wait_for(partial(self._log.submit, command.encode()))
         return len(self._sequences)
 
+    async def _end_calls(self) -> None:
+        if self._calls:
+            await end_calls(self._context, self._trash.vhost, self._calls)
+        if self._delivered:
+            ended, waiting = await self._wait.decide(self._delivered)
+            if ended:
+                await end_calls(self._context, self._trash.vhost, ended)
+            self._sequences = [one for one in self._sequences if one not in waiting]
+
     def _note_calls(self) -> None:
-        """Let look-ups ignore the trash of a queue that keeps dropping ordinary messages."""
+        """Let look-ups ignore the trash of a queue that keeps dropping ordinary messages.
+
+        They also ignore the calls that consumers had, which may wait for hours, and for a look-up.
+        """
         harmless = self._context.trashes_without_calls
         harmless.discard(self._trash.uid)
-        if not self._calls and len(self._sequences) < STEP_MESSAGES:
+        is_read = next(self._trash.live_from(self._next_sequence), None) is None
+        is_all_delivered = len(self._trash.cleared) == self._trash.live_count
+        has_delivered = bool(self._delivered or self._waiting)
+        is_short = len(self._sequences) < STEP_MESSAGES and (is_read or not has_delivered)
+        if is_all_delivered or (not self._calls and is_short):
             if len(harmless) >= REMEMBERED_TRASHES_MAX:
                 harmless.clear()
             harmless.add(self._trash.uid)
@@ -146,15 +179,16 @@ class _Step:
             try:
                 if entry not in heads:
                     heads[entry] = read_heads(self._log, entry, size)
-                self._read(Record(heads[entry][offset : offset + size]).header, location)
+                self._read(Record(heads[entry][offset : offset + size]).header, sequence, location)
             except DamagedEntry:
                 if self._log.is_durable:
                     continue  # It stays until it is repaired.
-            self._sequences.append(sequence)
+            if sequence not in self._waiting:
+                self._sequences.append(sequence)
             if self._call_bytes >= STEP_BYTES:
                 return
 
-    def _read(self, header: bytes, location: Location) -> None:
+    def _read(self, header: bytes, sequence: int, location: Location) -> None:
         call = read_dropped_call(
             self._context,
             self._trash.vhost,
@@ -163,9 +197,16 @@ class _Step:
             lambda: Record(read_record(self._log, location)),
             self._is_trusted,
         )
-        if call is not None:
+        if call is None:
+            return
+        self._call_bytes += location.size
+        if sequence not in self._trash.cleared:
             self._calls.append(call)
-            self._call_bytes += location.size
+        elif expects_result(call):
+            if sequence < self._due_stop:
+                self._delivered[sequence] = call
+            else:
+                self._waiting.add(sequence)
 
 
 async def _wait_for(start: Callable[[Callable[..., None]], None]) -> None:

@@ -83,7 +83,8 @@ async def end_calls(context: JobContext, vhost: str, dropped: Sequence[DroppedCa
         shareable = [call.id for call in calls if call.id not in bodies]
         open_calls = await _read_open(context, vhost, calls, unless_following=shareable)
         await _store_revoked(context, vhost, calls, open_calls)
-    await _store_revoked(context, vhost, [one.call for one in ended], stored)
+    replaceable = {one.call.id for one in ended if one.may_fail_later}
+    await _store_revoked(context, vhost, [one.call for one in ended], stored, replaceable)
     numbered = [one.call.id for one in dropped if _number_of(one.call)]
     await _announce_later_calls(context, vhost, numbered)
 
@@ -183,7 +184,11 @@ async def _delete_queues(context: JobContext, vhost: str, ended: Sequence[Droppe
 
 
 async def _store_revoked(
-    context: JobContext, vhost: str, calls: Collection[Call], stored: Mapping[str, Report | None]
+    context: JobContext,
+    vhost: str,
+    calls: Collection[Call],
+    stored: Mapping[str, Report | None],
+    replaceable: Collection[str] = (),
 ) -> None:
     """Tell the runs and the readers of those calls that are in `stored`."""
     ended = {call.id: call for call in calls if call.id in stored}
@@ -200,7 +205,7 @@ async def _store_revoked(
             del unseen[key]
     skipped = set(unseen.values())
     messages = [
-        _revoked_message(call, report, context.services.now_ms())
+        _revoked_message(call, report, context.services.now_ms(), is_replaceable=id_ in replaceable)
         async for id_, call in paced(ended.items())
         if id_ not in skipped and not ((report := stored[id_]) and report.is_final)
     ]
@@ -208,14 +213,17 @@ async def _store_revoked(
     await RevocationStore(context, vhost).close(ended)  # No worker will, without a message.
 
 
-def _revoked_message(call: Call, old: Report | None, now_ms: int) -> tuple[Properties, bytes]:
+def _revoked_message(
+    call: Call, old: Report | None, now_ms: int, *, is_replaceable: bool
+) -> tuple[Properties, bytes]:
     properties, body = revoked_message(call.id, call.name)
     assert properties.headers is not None
     # With its number, the state doesn't hit a later call that is taking the ID right now.
     number = _plausible(_number_of(call), now_ms)
     if number := max(number, 0 if old is None else old.call_number):
         properties.headers[CALL_NUMBER_HEADER] = number
-    if call.properties.reply_to != names.RESULT_STREAM:  # Celery's callers may use the ID again.
+    # Celery's callers may use the ID again.
+    if is_replaceable or call.properties.reply_to != names.RESULT_STREAM:
         properties.headers[REUSABLE_HEADER] = True
     if LABELS_HEADER in call.headers:
         properties.headers[LABELS_HEADER] = call.headers[LABELS_HEADER]

@@ -303,6 +303,10 @@ class MessageTracker:
         slots = chain(self._holders.items(), self._settling.items())
         return sorted(sequence for sequence, consumer in slots if consumer.is_away)
 
+    def list_resumable(self) -> list[int]:
+        """Return the unfinished messages of consumers that can resume, as workers do."""
+        return [one for one, holder in self._holders.items() if holder.session or holder.is_away]
+
     def list_in_use(self) -> list[int]:
         """Return the messages that consumers have, even if away, or have finished."""
         return [*self._holders, *self._acked]

@@ -26,6 +26,7 @@ from leveret.consensus import Command, join_lazily
 from leveret.transport import Format
 
 from .admission import Kinds
+from .balance import decode_removal
 from .chunks import AllowedUserId
 from .incoming import PublisherRange
 from .message_attributes import MessageAttributes
@@ -275,6 +276,11 @@ class MoveToTrash(ChangeRanges, tag=90):
     removal_code: int
     purge_id: str = ""
     token: int = 0
+
+
+@_declare(Format.TRASH, Waits.NOTHING)
+class MoveDeliveredToTrash(MoveToTrash, tag=94):
+    """Like `MoveToTrash`, for messages that consumers had. The trash notes them as `cleared`."""
 
 
 @_declare(Format.TRASH, Waits.NOTHING)
@@ -744,7 +750,9 @@ def drop(
 ) -> bytes:
     """Like `settle`. With `trash_vhost`, the queue's virtual host, the messages go to the trash."""
     if trash_vhost:
-        return MoveToTrash(uid, to_bounds(ranges), trash_vhost, removal_code, purge_id).encode()
+        is_rejected = decode_removal(removal_code)[0] == "rejected"
+        kind = MoveDeliveredToTrash if is_rejected else MoveToTrash
+        return kind(uid, to_bounds(ranges), trash_vhost, removal_code, purge_id).encode()
     return settle(uid, ranges, purge_id, removal_code)
 
 

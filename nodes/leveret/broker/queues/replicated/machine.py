@@ -430,6 +430,8 @@ class ShardMachine:
         for low, high in ranges:
             trash.append_from(queue, low, high)
         count += trash.live_count
+        if isinstance(command, commands.MoveDeliveredToTrash):
+            trash.clear_for_delivery(range(trash.next_sequence - count, trash.next_sequence))
         self._remove(queue, ranges, command.removal_code)
         if count:
             self.queues[trash.uid] = trash
@@ -774,6 +776,7 @@ class ShardMachine:
             _handle(commands.SettleAndReport, _settle_and_report),
             _handle(commands.Purge, _purge),
             _handle(commands.MoveToTrash, _move_to_trash),
+            _handle(commands.MoveDeliveredToTrash, _move_to_trash),
             _handle(commands.EmptyTrash, _empty_trash),
             _handle(commands.CountRequeue, _count_requeue),
             _handle(commands.CountReturn, _count_requeue),
@@ -891,7 +894,7 @@ class ShardMachine:
         uids = [head[1]]
         if head[0] == commands.Move.op_code:
             uids.append(head[4])
-        elif head[0] == commands.MoveToTrash.op_code:
+        elif head[0] in {commands.MoveToTrash.op_code, commands.MoveDeliveredToTrash.op_code}:
             uids.append(trash_uid(head[1]))
         for writer in self._snapshot_writers:
             for uid in uids:

@@ -2,7 +2,7 @@
 
 It is a `QueueState` of the same log, under a uid that the catalog never gives out. So snapshots and
 compaction keep its messages like any others, and a new leader finds the work that is left. No
-client sees it, and it exists only while it has messages.
+client sees it, and it exists only while it has messages. Those that a consumer had are `cleared`.
 """
 
 from __future__ import annotations

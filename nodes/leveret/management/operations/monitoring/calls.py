@@ -11,11 +11,11 @@ import msgspec
 from leveret.amqp.delivery import Record
 from leveret.broker.stream_keys import DELETE_HEADER, KEY_ARGUMENT, KEY_BYTES_MAX
 from leveret.extensions.call_states import CallState
-from leveret.jobs.call_states import read_call_states
 from leveret.jobs.calls.batches import Cursor
 from leveret.jobs.calls.places import CallMessage, current_stage, find_messages, shown_state
 from leveret.jobs.calls.records import find_result_reader, summarize_record
 from leveret.jobs.unrunnable import end_if_unrunnable
+from leveret.jobs.whereabouts import read_call_states
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import CommandTarget, VhostArgument, operation
