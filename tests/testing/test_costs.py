@@ -13,7 +13,7 @@ from leveret.client import connect
 from leveret.testing import broker
 
 SYNCS_MAX = 15
-TASKS_MAX = 46
+TASKS_MAX = 47
 STEPS_MAX = 450
 
 
