@@ -7,6 +7,7 @@ then stores the same states again.
 from __future__ import annotations
 
 import json
+import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
@@ -56,6 +57,8 @@ from leveret.task_protocol.revocations import (
     stamp_keys,
 )
 
+log = logging.getLogger(__name__)
+
 SEARCH_TIMEOUT_S: Final = 1.0
 RPC_TIMEOUT_S: Final = 2.0
 RETRY_DELAY_S: Final = 5.0
@@ -103,10 +106,13 @@ async def finish_revoked(context: JobContext) -> None:
         for vhost, key in context.unfinished_revocations.take():
             by_vhost[vhost].append(key)
         for vhost, keys in by_vhost.items():
-            if not await _search(context, vhost, keys, inf, lambda _: None):
-                await trio.sleep(RETRY_DELAY_S)
-                # Another node may lead the queue by now.
-                await _end_unrunnable(context, vhost, keys, must_finish=True)
+            try:
+                if not await _search(context, vhost, keys, inf, lambda _: None):
+                    await trio.sleep(RETRY_DELAY_S)
+                    # Another node may lead the queue by now.
+                    await _end_unrunnable(context, vhost, keys, must_finish=True)
+            except Exception:  # such as a damaged message, which must not stop the node
+                log.exception("could not end some revoked calls; a worker or a wait will end them")
 
 
 async def _end_unrunnable(

@@ -8,6 +8,7 @@ import trio
 from leveret.client import connect
 from leveret.jobs import search, unrunnable
 from leveret.jobs.publishing import store_messages
+from leveret.storage import DamagedEntry
 from leveret.task_protocol.calls import call_message
 from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.names import RESULT_STREAM
@@ -201,3 +202,23 @@ async def test_a_revoked_job_ends_even_if_that_outlasts_the_request(shop, monkey
         await shop.revoke(result.id)
         await trio.sleep(10)
         assert 8 * ["REVOKED"] == await shop.states(result)
+
+
+async def test_a_damaged_call_of_a_revoked_job_does_not_stop_the_node(shop, monkeypatch, caplog):
+    async def find_in_vain(*_):
+        searches.append(1)
+        if len(searches) == 1:
+            await trio.sleep_forever()  # This leaves the job to the background.
+        raise DamagedEntry(1, 1)
+
+    searches = []
+    monkeypatch.setattr(unrunnable, "_find_unrunnable", find_in_vain)
+    async with shop.open():
+        result = await group(shop.step("a"), shop.step("b")).send()
+        await shop.revoke(result.id)
+        await trio.sleep(20)
+        assert 2 == len(searches)
+        assert "c" == await (await shop.step("c").set(queue="celery").send())
+
+    assert "could not end some revoked calls" in caplog.text
+    caplog.clear()
