@@ -163,8 +163,9 @@ async def _search(
         calls = await _find_unrunnable(context, queue, matches)
         # Any worker that comes from now on knows of the revocations that were just read.
         if calls and has_no_worker(queue):
-            on_ended(await _end(context, vhost, calls))
+            on_ended(await _end(context, vhost, calls, shared))
 
+    shared: set[str] = set()
     result = Searched()
     await search_node(context, vhost, keys, result, visit, timeout_s=timeout_s, only=has_no_worker)
     return result.is_complete
@@ -232,8 +233,14 @@ def _read(context: JobContext, queue: Queue, sequence: int) -> Record | None:
     return Record(read_record(logs.log_for(queue), location))
 
 
-async def _end(context: JobContext, vhost: str, calls: Sequence[_Unrunnable]) -> list[str]:
-    """Store the states that no other message can contradict, and return their IDs."""
+async def _end(
+    context: JobContext, vhost: str, calls: Sequence[_Unrunnable], shared: set[str]
+) -> list[str]:
+    """Store the states that no other message can contradict, and return their IDs.
+
+    shared: the IDs that may follow the calls of other batches. This adds to them, so that the
+        batches of a large job don't each read all of it.
+    """
     own = Counter(one.dropped.call.id for one in calls)
     ends = [(one.dropped.call, list(_ends_of(one))) for one in calls]
     ids = {end.call.id for _, its_ends in ends for end in its_ends}
@@ -244,12 +251,16 @@ async def _end(context: JobContext, vhost: str, calls: Sequence[_Unrunnable]) ->
         for successors in [one.dropped.successors]
         for call in (*successors.calls, *filter(_number_of, successors.chord_bodies))
     }
-    keys = {*own, *ids, *map(follower_key, shareable)}
-    if not (found := await find_calls(context, vhost, keys, "find")).is_complete:
+    followers = set(map(follower_key, shareable - shared))
+    found = await find_calls(context, vhost, {*own, *ids, *followers}, "find")
+    if not found.is_complete or any(len(uids) > own[id_] for id_, uids in found.queues.items()):
+        shared |= shareable
+    if followers and not found.is_complete:  # They may follow more calls than one search can read.
+        found = await find_calls(context, vhost, {*own, *ids}, "find")
+    if not found.is_complete:
         raise OperationError("unavailable", "not all nodes have searched their queues")
     skipped = {id_ for id_, _ in found.holders} | (found.names.keys() - own.keys())
-    if any(len(uids) > own[id_] for id_, uids in found.queues.items()):
-        skipped |= shareable
+    skipped |= shareable & shared
     stored = {
         id_: Report.from_headers(properties.headers or {})
         for id_, properties in (await read_deciding(context, vhost, {*own, *ids})).items()

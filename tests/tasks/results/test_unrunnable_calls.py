@@ -222,3 +222,26 @@ async def test_a_damaged_call_of_a_revoked_job_does_not_stop_the_node(shop, monk
 
     assert "could not end some revoked calls" in caplog.text
     caplog.clear()
+
+
+@pytest.mark.parametrize("is_too_large", [False, True])
+async def test_a_revoked_chord_with_its_own_id_is_not_read_for_each_batch(
+    shop, monkeypatch, is_too_large
+):
+    async def find_and_count(context, vhost, keys, mode):
+        found = await find_calls(context, vhost, keys, mode)
+        if len(found.names) > search.STEP_MESSAGES:
+            long_searches.append(1)
+            found.is_complete = not is_too_large
+        return found
+
+    long_searches = []
+    find_calls = unrunnable.find_calls
+    monkeypatch.setattr(search, "STEP_MESSAGES", 2)
+    monkeypatch.setattr(unrunnable, "find_calls", find_and_count)
+    parts = [shop.step(str(number)) for number in range(7)]
+    async with shop.open():
+        result = await chord(parts, shop.step("last").set(task_id="job-7")).send()
+        await shop.revoke(result.id)
+        await trio.sleep(20)
+        assert (1, 8 * ["REVOKED"]) == (len(long_searches), await shop.states(result))
