@@ -642,6 +642,45 @@ async def test_a_call_ends_if_its_worker_dies_after_its_queue(
         assert {result.parent.id} == await revoked(here, result.parent.id)
 
 
+async def test_running_calls_hold_up_none_behind_them_in_the_trash(
+    app, feed, leveret_drops, monkeypatch
+):
+    monkeypatch.setattr(emptier, "STEP_CALLS", 1)
+    monkeypatch.setattr(emptier, "READ_MESSAGES", 1)
+    leveret_drops.expect("deleted", "celery")
+    async with managed() as here, trio.open_nursery() as nursery:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            lives = [Life(app, concurrency=1) for _ in range(2)]
+            results = []
+            app.conf.worker_prefetch_multiplier = 1
+            for life in lives:
+                await nursery.start(life.run)
+                results.append(await feed.send(1_000))
+                await trio.sleep(1)
+            await here.api.call("DELETE", "/api/queues/%2F/celery")
+            for life, result in zip(reversed(lives), reversed(results), strict=True):
+                assert not await read_states(here.parts[1], "/", [result.id])
+                life.kill()
+                with trio.fail_after(30), pytest.raises(TaskRevokedError):
+                    await result
+
+
+async def test_rejected_calls_end_with_the_rest_of_their_deleted_queue(leveret_drops, monkeypatch):
+    monkeypatch.setattr(emptier, "STEP_CALLS", 2)
+    monkeypatch.setattr(emptier, "READ_MESSAGES", 1)
+    leveret_drops.expect("rejected", "farm", count=3)
+    leveret_drops.expect("deleted", "farm")
+    async with farm() as (here, channel):
+        await send(channel, *"abcd", ignore_result=False)
+        for _ in range(3):
+            await (await channel.get("farm")).reject(requeue=False)
+        await trio.sleep(0.1)
+        await channel.delete_queue("farm")
+        await trio.sleep(10)
+        assert set("abcd") == await revoked(here, *"abcd")
+
+
 @pytest.mark.parametrize("way", ["ignore_result", "Ignore", "forget", "retry", "replace"])
 async def test_a_call_that_outlives_its_queue_needs_no_result(
     app, feed, leveret_drops, monkeypatch, way

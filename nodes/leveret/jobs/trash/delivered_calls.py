@@ -51,8 +51,15 @@ class DeliveredCalls:
         self._arrivals = deque[tuple[float, int]]()
         """Some moments, each with the trash's next number at that moment."""
         self._due_stop = 0
+        self._start = 0
         self._next_look_s = 0.0
         self._give_up_s = trio.current_time() + DOUBT_S
+
+    def start(self) -> int:
+        """Return where a step begins: behind the calls that go on waiting, so all get a turn."""
+        if next(self.trash.live_from(self._start), None) is None:
+            self._start = 0
+        return self._start
 
     def due_stop(self) -> int:
         """Return the number below which the messages have waited long enough for a look."""
@@ -72,6 +79,7 @@ class DeliveredCalls:
             # A worker stores an outcome before it lets go of its call.
             ids = await self._without_outcome([c for c in calls.values() if c.call.id in absent])
         if waiting:
+            self._start = max(calls) + 1
             self._next_look_s = trio.current_time() + PAUSE_S
         ended = [
             one._replace(is_discarded_failure=False, may_fail_later=is_rejected)

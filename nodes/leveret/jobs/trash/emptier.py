@@ -95,7 +95,7 @@ def _is_being_purged(context: JobContext, uid: int) -> bool:
 
 
 class _Step:
-    """Handles the first messages of a trash."""
+    """Handles the next messages of a trash."""
 
     def __init__(
         self, context: JobContext, queue_log: Shard | LocalTransientLog, wait: DeliveredCalls
@@ -106,7 +106,7 @@ class _Step:
         self._wait = wait
         self._due_stop = wait.due_stop()
         self._leader_epoch = queue_log.leader_epoch
-        self._next_sequence = 0
+        self._next_sequence = wait.start()
         self._sequences: list[int] = []
         self._calls: list[DroppedCall] = []
         self._delivered: dict[int, DroppedCall] = {}
