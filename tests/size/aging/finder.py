@@ -37,6 +37,7 @@ SMALL_CAPS = (
             "_TEMPLATE_CACHE_MAX",
             "deletions.DELETIONS_MAX",
             "drops.SUBJECTS_MAX",
+            "EXPIRIES_MAX",
             "KNOWN_QUEUES_MAX",
             "KNOWN_RUNS_MAX",
             "late_sessions.REMEMBERED_MAX",
