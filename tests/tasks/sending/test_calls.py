@@ -168,6 +168,14 @@ async def test_a_frozen_canvas_has_the_results_of_its_call(app, add, leveret_wor
     assert result.parent == result_from_tuple(result.as_tuple(), app).parent
 
 
+async def test_awaiting_a_success_does_not_block_to_read_its_parents(app, add, leveret_worker):
+    async with leveret_worker(app):
+        result = await add.send(1, 2)
+        result.parent = app.AsyncResult("not-yet-seen")
+
+        assert 3 == await result
+
+
 @pytest.mark.parametrize(
     ("make", "expected"),
     [

@@ -357,7 +357,8 @@ class AsyncResult[T](ResultBase):
             replies.cancel_wait(self.id, future)
             if stop_watching is not None:
                 stop_watching()
-        return self._value_or_raise(meta, propagate=True)
+        # A success may arrive before its parents' states, and reading those would block the loop.
+        return self._value_or_raise(meta, propagate=meta.status != states.SUCCESS)
 
     def follow(self, timeout: float | None = None) -> Updates:
         """Return the task's current state and each later one, for `for` or `async for`.
