@@ -1,4 +1,4 @@
-"""Revoked and expired calls end with all that follows them, even if no worker is there."""
+"""Revoked and expired calls end with all that follows them, even without a worker."""
 
 from contextlib import asynccontextmanager
 

@@ -43,7 +43,7 @@ def expects_result(one: DroppedCall) -> bool:
 
 
 class DeliveredCalls:
-    """The wait of such calls in one trash. The next leader begins it anew."""
+    """The wait of such calls in one trash. The next leader starts it again."""
 
     def __init__(self, context: JobContext, trash: QueueState) -> None:
         self.trash = trash
@@ -56,7 +56,7 @@ class DeliveredCalls:
         self._give_up_s = trio.current_time() + DOUBT_S
 
     def start(self) -> int:
-        """Return where a step begins: behind the calls that go on waiting, so all get a turn."""
+        """Return where a step begins: after the calls that go on waiting, so all get a turn."""
         if next(self.trash.live_from(self._start), None) is None:
             self._start = 0
         return self._start
@@ -100,7 +100,7 @@ class DeliveredCalls:
             if id_ in deciding:
                 report = Report.from_headers(deciding[id_].headers or {})
                 is_under_way = bool(report.state) and not report.is_final
-                # What waits for a revoked call ends only with its message.
+                # A revoked call's successors end only with its message.
                 is_open = is_under_way or report.state == states.REVOKED
             else:
                 is_open = one.is_pending and DELETE_HEADER not in headers.get(id_, {})
