@@ -239,9 +239,15 @@ class AckHandler:
         for (uid, consumer, outcome), sequences in ended.items():
             if outcome in ("ack", "reject"):
                 send_to_queue(self._connection, uid, EndKeys(sequences, outcome == "reject"))
-            elif outcome in ("requeue", "failed requeue"):
-                at_limit = EndKeysAtLimit(sequences, outcome != "requeue", consumer.is_subscribed)
-                send_to_queue(self._connection, uid, at_limit)
+            else:
+                self._end_keys_if_requeued(uid, consumer, outcome, sequences)
+
+    def _end_keys_if_requeued(
+        self, uid: int, consumer: LocalConsumer, outcome: AckOutcome, sequences: list[int]
+    ) -> None:
+        if outcome in ("requeue", "failed requeue"):
+            at_limit = EndKeysAtLimit(sequences, outcome != "requeue", consumer.is_subscribed)
+            send_to_queue(self._connection, uid, at_limit)
 
     def commit(self) -> Steps[None]:
         """Apply the acks, nacks and rejects of the transaction.
@@ -329,9 +335,8 @@ class AckHandler:
             if uid not in self._recorder.untraced_queues:
                 kind: EventKind = "rejected" if outcome == "reject" else "requeued"
                 self._recorder.on_settled(uid, self.client_identity, kind, sequences)
-            if consumer.key_header and outcome in ("requeue", "failed requeue"):
-                at_limit = EndKeysAtLimit(sequences, outcome != "requeue", consumer.is_subscribed)
-                send_to_queue(self._connection, uid, at_limit)
+            if consumer.key_header:
+                self._end_keys_if_requeued(uid, consumer, outcome, sequences)
             if outcome == "failed requeue":
                 send_to_queue(self._connection, uid, MarkFailed(consumer.number, sequences))
             if outcome in ("requeue", "failed requeue"):
