@@ -41,25 +41,25 @@ class FollowedRun:
     asked_s: float = 0.0
 
 
-class RunRequests:
-    """The runs that a background service is asked to look at, by virtual host and queue name."""
+class ServiceRequests:
+    """What a background service is asked to look at, by virtual host and name."""
 
     def __init__(self) -> None:
-        self._runs: dict[tuple[str, str], None] = {}
+        self._names: dict[tuple[str, str], None] = {}
         self.is_pending = trio.Event()
 
-    def add(self, vhost: str, runs: Iterable[str]) -> None:
-        """Wake the service, if there are any runs."""
-        for run in runs:
-            self._runs[vhost, run] = None
+    def add(self, vhost: str, names: Iterable[str]) -> None:
+        """Wake the service, if there are any names."""
+        for name in names:
+            self._names[vhost, name] = None
             self.is_pending.set()
 
     def take(self) -> list[tuple[str, str]]:
         """Return the requests, oldest first, and forget them."""
-        runs = list(self._runs)
-        self._runs = {}
+        names = list(self._names)
+        self._names = {}
         self.is_pending = trio.Event()
-        return runs
+        return names
 
 
 @dataclass(kw_only=True)
@@ -68,11 +68,12 @@ class JobContext(CoreContext):
 
     run_states: OrderedDict[int, KnownRunState] = field(default_factory=OrderedDict)
     followed_runs: dict[int, FollowedRun] = field(default_factory=dict)
-    runs_with_revocations: RunRequests = field(default_factory=RunRequests)
-    cancelled_runs: RunRequests = field(default_factory=RunRequests)
+    runs_with_revocations: ServiceRequests = field(default_factory=ServiceRequests)
+    """The queue names of the runs whose steps may have been revoked."""
+    cancelled_runs: ServiceRequests = field(default_factory=ServiceRequests)
     """The runs whose wake-ups should overtake the others, in the queues that this node leads."""
-    unfinished_revocations: RunRequests = field(default_factory=RunRequests)
-    """Instead of runs, the revoked keys that may have further calls in queues without a worker."""
+    unfinished_revocations: ServiceRequests = field(default_factory=ServiceRequests)
+    """The revoked keys that may have further calls in queues without a worker."""
     calls: CallIndex
     trashes_without_calls: set[int] = field(default_factory=set)
     """The trashes whose last step has found only ordinary messages, and has read them all."""
