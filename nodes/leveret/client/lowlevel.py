@@ -135,7 +135,7 @@ def watch_sessions(channel: Channel, on_started: Callable[[str, str], object]) -
 
 
 def suspend_on_timeout(channel: Channel, on_timeout: Callable[[], object]) -> None:
-    """Let later resumable consumers keep their deliveries through a consumer timeout.
+    """Make later resumable consumers a worker's, whose deliveries outlast a consumer timeout.
 
     on_timeout: must give back the suspended deliveries that nobody is working on.
     """

@@ -18,6 +18,8 @@ RESUMABLE_PROPERTY: Final = "resumable_consumers"
 """The server property that says that the broker has resumable consumers."""
 SESSION_ARGUMENT: Final = "x-leveret-session"
 """The consumer argument with a session's name and epoch, and optionally `suspends_on_timeout`."""
+WORKER_PREFIX: Final = "leveret-worker:"
+"""The start of a session's name if its consumer is a task worker."""
 TIMED_OUT: Final = "delivery acknowledgement timed out; resume the deliveries that are in progress"
 """The text of the channel error with which a consumer timeout suspends a session."""
 ID_SEPARATOR: Final = "\0"
@@ -62,6 +64,8 @@ class Status(IntEnum):
     """Another consumer has the message, or it has been retried."""
     QUEUE_DELETED = 4
     """The message was discarded. Nobody else can get it, and there is nothing to settle."""
+    TRASHED = 5
+    """The same in a queue that has a trash. Only nodes see this, and they translate it."""
 
 
 class Resume(msgspec.Struct, tag="resume"):

@@ -16,7 +16,8 @@ from leveret.broker.queues.leader import sessions
 from leveret.client import connect, lowlevel, sockets
 from leveret.client.address import Address
 from leveret.extensions import requests, resumption
-from leveret.extensions.resumption import GRACE_S, SESSION_ARGUMENT, Status
+from leveret.extensions.resumption import GRACE_S, SESSION_ARGUMENT, WORKER_PREFIX, Status
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
 from tests.support.http_api import managed
 
@@ -358,6 +359,31 @@ async def test_a_late_consumer_may_report_on_a_discarded_message(arguments):
         await ann.consume(b.url)
         assert (await ann.resume("ab")).held == [Status.QUEUE_DELETED, REMOVED]
         assert await ann.may_report("a")
+
+
+@pytest.mark.parametrize("is_worker", [False, True])
+@pytest.mark.parametrize("arguments", [{}, {"x-message-ttl": 5000}], ids=["purge", "TTL"])
+async def test_a_queue_with_a_trash_refuses_only_late_workers(arguments, is_worker):
+    async with testing.broker() as b:
+        bob = await Client("").connect(b.url)
+        stream = spec.QueueDeclare(
+            queue=RESULT_STREAM, durable=True, arguments={"x-queue-type": "stream"}
+        )
+        await bob.call(stream, spec.QueueDeclareOk)
+        await publish(b.url, "ab", arguments=arguments)
+        ann = await Client(WORKER_PREFIX * is_worker + "ann").consume(b.url)
+        assert await ann.receive() == "ab"
+        ann.wire.drop()
+        await trio.sleep(GRACE_S + 1)
+        await bob.connect(b.url)
+        await bob.call(spec.QueuePurge(queue="q"), spec.QueuePurgeOk)
+
+        await ann.connect(b.url)
+        assert await ann.may_report("a") is not is_worker
+        expected = [REMOVED if is_worker else Status.QUEUE_DELETED]
+        assert (await ann.ask(resumption.Check("q", ann.name, [ann.ids["a"]]))).statuses == expected
+        resumed = await ann.resume("a", "b")
+        assert resumed.held == resumed.acked == expected
 
 
 @pytest.mark.parametrize("ending", ["close", "restart"])

@@ -11,7 +11,7 @@ from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues import protocol
 from leveret.broker.queues.messages import AskAboutSession, QueueGone
 from leveret.broker.stream_arguments import is_stream
-from leveret.extensions.resumption import Status
+from leveret.extensions.resumption import WORKER_PREFIX, Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,6 +26,16 @@ REPEAT_AFTER_S: Final = 10.0
 def has_sessions(queue: Queue) -> bool:
     """Return whether a queue's consumers can be resumable."""
     return traits_of(queue).allows_clients and not (queue.exclusive or is_stream(queue))
+
+
+def status_for(session: str, status: Status) -> Status:
+    """Translate a leader's answer for the client of the session with this name.
+
+    A node ends a call that was discarded, so a worker must not go on with it. Other consumers may.
+    """
+    if status is not Status.TRASHED:
+        return status
+    return Status.REMOVED if session.startswith(WORKER_PREFIX) else Status.QUEUE_DELETED
 
 
 class DeliveryCheck(AskAboutSession):

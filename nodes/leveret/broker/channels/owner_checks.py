@@ -17,7 +17,7 @@ from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.owners import WHOLE_QUEUE
 from leveret.extensions.resumption import DeliveryClaim, Status
 
-from .delivery_checks import DeliveryCheck, has_sessions
+from .delivery_checks import DeliveryCheck, has_sessions, status_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -82,7 +82,7 @@ class OwnerChecks:
             self._finish(batch, route)
         elif isinstance(batch.claim, DeliveryClaim):
             self.waiting[batch] = None
-            self._ask_leader(batch.claim, partial(self._on_status, batch, route))
+            self._ask_leader(batch.claim, partial(self._on_status, batch, batch.claim, route))
         else:
             self.waiting[batch] = None
             self._ask_log(batch.claim, partial(self._on_reply, batch, route))
@@ -110,9 +110,14 @@ class OwnerChecks:
             )
 
     def _on_status(
-        self, batch: PublishBatch, route: Callable[[], None], status: Status | None
+        self,
+        batch: PublishBatch,
+        claim: DeliveryClaim,
+        route: Callable[[], None],
+        status: Status | None,
     ) -> None:
-        if status in (Status.HELD, Status.QUEUE_DELETED):
+        own = Status.HELD, Status.QUEUE_DELETED
+        if status is not None and status_for(claim.session, status) in own:
             self._finish(batch, route)
         else:
             batch.is_from_former_owner = status is not None

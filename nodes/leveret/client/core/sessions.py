@@ -53,7 +53,7 @@ class ChannelSessions:
         """The unique start of the sessions' names."""
         self.on_stale: Callable[[BaseMessage], object] | None = None
         self.on_timeout: Callable[[], object] | None = None
-        """If set, a consumer timeout only suspends the deliveries, and then this is called."""
+        """Set by workers. A consumer timeout then only suspends the deliveries, and calls this."""
         self.resumed: Future[None] = Future()
         """Done unless a session waits for its resume."""
         self.resumed.succeed(None)
@@ -79,7 +79,8 @@ class ChannelSessions:
             self._cancelled.move_to_end(session)
             session.forget_stored()
         self._started_count += 1
-        name = f"{self.name}/{self._started_count}"
+        prefix = "" if self.on_timeout is None else resumption.WORKER_PREFIX
+        name = f"{prefix}{self.name}/{self._started_count}"
         if self.on_started is not None:
             self.on_started(queue, name)
         session = Session(self, queue, name)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakMethod
 
 from leveret.amqp import errors
-from leveret.broker.channels.delivery_checks import has_sessions
+from leveret.broker.channels.delivery_checks import has_sessions, status_for
 from leveret.broker.channels.owner_checks import is_valid_name
 from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import ANNOUNCED_SUFFIX, NO_MESSAGE, parse_id, session_key
@@ -77,7 +77,7 @@ async def handle_request(
         answer = await _ask(channel, queue, protocol.FindEarlier(0, key, deliveries))
         return lambda: resumption.FoundEarlier([s is Status.HELD for s in answer.statuses])
     answer = await _ask(channel, queue, protocol.CheckSession(0, key, deliveries))
-    return lambda: resumption.Checked(list(answer.statuses))
+    return lambda: resumption.Checked([status_for(request.session, s) for s in answer.statuses])
 
 
 def _parse_ids(queue: Queue | None, ids: Sequence[str]) -> list[tuple[int, int]]:
@@ -109,7 +109,8 @@ async def _resume(
         _count_acks(channel, queue.uid, acked)
 
     def finish() -> resumption.Resumed:
-        held = list(answer.statuses[:count])
+        statuses = [status_for(request.session, status) for status in answer.statuses]
+        held = statuses[:count]
         sequences = [
             sequence if status is Status.HELD else NO_MESSAGE
             for (sequence, _), status in zip(deliveries, held, strict=False)
@@ -122,7 +123,7 @@ async def _resume(
         return resumption.Resumed(
             held,
             [tags.get(sequence, 0) for sequence in sequences],
-            list(answer.statuses[count:]),
+            statuses[count:],
             answer.unbroken_since,
         )
 

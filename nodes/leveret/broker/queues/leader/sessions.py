@@ -566,9 +566,9 @@ class SessionKeeper:
         if (location := state.locate(sequence)) is None:
             if state.sessions is None or not state.sessions.is_discarded(sequence):
                 return Status.REMOVED
-            # A node ends a call that was discarded, so its former holder must not go on with it.
+            # Only clusters whose nodes all know that status have trashes.
             has_trash = self._leader.settler.trash_vhost(encode_removal("purged"))
-            return Status.REMOVED if has_trash else Status.QUEUE_DELETED
+            return Status.TRASHED if has_trash else Status.QUEUE_DELETED
         if stamp != stamp_of(state, sequence, self._leader.read_record(location)):
             return Status.MOVED if sequence in state.retries else Status.QUEUE_DELETED
         holder = messages.holder_of(sequence) or messages.acked_by(sequence)
