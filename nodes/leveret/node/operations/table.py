@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import trio
 
+from leveret.actors import ActorStopped
 from leveret.broker.announcements.audit import Origin
 from leveret.broker.outside_users import OutsideUser, Subject, settle
 from leveret.catalog.model import Queue
@@ -173,6 +174,8 @@ class OperationTable:
                 return reply
         except OperationError:
             raise
+        except ActorStopped:
+            raise OperationError("unavailable", "the node is stopping; try again") from None
         except trio.TooSlowError:
             raise OperationError(
                 "timeout",
