@@ -22,6 +22,10 @@ class BrokerClock(NamedTuple):
     asked_s: float
     answered_s: float
 
+    def earliest_s(self) -> float:
+        """Return the earliest time that the cluster can have now."""
+        return self.told_s + steady_time() - self.answered_s
+
     def correct(self, local_s: float) -> float:
         """Return this machine's time if it can be the cluster's, or else the earliest that can."""
         now_s = steady_time()

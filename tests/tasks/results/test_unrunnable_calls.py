@@ -1,6 +1,7 @@
 """Revoked and expired calls end with all that follows them, even without a worker."""
 
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import pytest
 import trio
@@ -9,6 +10,7 @@ from leveret.client import connect
 from leveret.jobs import search, unrunnable
 from leveret.jobs.publishing import store_messages
 from leveret.storage import DamagedEntry
+from leveret.task_protocol import clock
 from leveret.task_protocol.calls import call_message
 from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.names import RESULT_STREAM
@@ -135,6 +137,20 @@ async def test_a_later_worker_still_does_its_part(shop):
             await trio.sleep(5)
         assert ["b", "errback"] == sorted(shop.ran)
         assert [result.parent[0].id] == expired
+
+
+async def test_a_worker_with_a_slow_clock_runs_no_call_that_has_ended(shop, monkeypatch):
+    async with shop.open():
+        ended = await (shop.step("a").set(expires=3) | shop.step("b")).send()
+        await shop.step("unseen").set(expires=3).send()
+        await trio.sleep(5)
+        assert "REVOKED" == (await shop.show(ended))["state"]
+        now = clock.now
+        with monkeypatch.context() as patch:
+            patch.setattr(clock, "now", lambda: now() - timedelta(seconds=LONG_S))
+            async with shop.worker("idle"):
+                await trio.sleep(5)
+        assert ["unseen"] == shop.ran
 
 
 @pytest.mark.parametrize("is_chain", [False, True])

@@ -321,8 +321,9 @@ async def test_a_late_worker_does_not_go_on_with_a_call_that_was_purged(
 @only_resumable
 @pytest.mark.parametrize("id_", [None, "order-7"])
 @pytest.mark.parametrize("away_s", [1, TAKEOVER_S])
+@pytest.mark.parametrize("ends_while_cut_off", [False, True])
 async def test_a_late_worker_does_not_go_on_with_a_call_that_ended_with_its_queue(
-    shop, leveret_drops, away_s, id_
+    shop, leveret_drops, away_s, id_, ends_while_cut_off
 ):
     leveret_drops.expect("deleted", "celery")
     await trio.sleep(5)
@@ -330,6 +331,8 @@ async def test_a_late_worker_does_not_go_on_with_a_call_that_ended_with_its_queu
         last = await shop.app.call_async(shop.ship.s().set(task_id=id_) | shop.note.s())
         await trio.sleep(0.1)
         shop.networks["first"].cut()
+        if ends_while_cut_off:
+            await shop.end("first")
         await trio.sleep(away_s)
         async with connect(shop.url) as connection, connection.channel() as channel:
             await channel.delete_queue("celery")
@@ -339,7 +342,8 @@ async def test_a_late_worker_does_not_go_on_with_a_call_that_ended_with_its_queu
         notes, end = ([], "REVOKED") if away_s == TAKEOVER_S else (["first"], "SUCCESS")
         assert notes == shop.notes
         for result in last.parent, last:
-            assert {end} == set(await shop.stored_states(result.id))
+            assert end == (await shop.stored_states(result.id))[0]
+        assert {end} == set(await shop.stored_states(last.id))
 
 
 @only_resumable

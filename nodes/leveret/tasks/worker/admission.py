@@ -11,7 +11,7 @@ from copy import copy
 
 import trio
 
-from leveret.client import ClientError, Message
+from leveret.client import ClientError, Message, lowlevel
 from leveret.task_protocol import clock
 from leveret.tasks.sending.message_groups import retry_headers
 from leveret.tasks.transport.async_transport import AsyncTransport
@@ -64,12 +64,26 @@ class Admission:
         stored = self._worker.revocations
         facts.may_be_revoked = stored.can_match and stored.may_include(request)
         facts.is_expired = request.expires is not None and request.expires <= clock.now()
+        if facts.is_resent or (request.expires and not facts.is_expired):
+            facts.may_be_revoked |= self._may_have_ended(attempt)
         facts.has_room = self._worker.held_messages.has_room_for(facts.size_bytes)
         self._conditions.measure_waits(attempt)
         action = decide_action(facts)
         if self._worker.is_giving_back and action not in {Action.LOOK_UP, Action.SKIP}:
             raise RequeueMessage
         return action
+
+    def _may_have_ended(self, attempt: Attempt) -> bool:
+        """Return whether a node may have stored REVOKED for a call, without a revocation.
+
+        A node ends the rest of a chain whose worker is cut off, and that worker may then resend the
+        next call. A node also ends a call that has expired by the cluster's clock.
+        """
+        if attempt.facts.is_resent:
+            return self._worker.revocations.is_supported
+        expires = attempt.request.expires
+        cluster = lowlevel.broker_clock_of(self._transport.connection)
+        return bool(expires and cluster and expires.timestamp() <= cluster.earliest_s())
 
     async def gather_facts(self, attempt: Attempt, action: Action) -> DeliveryFacts | None:
         """Wait, look up or postpone. Return the new facts, or None if the attempt has left.
@@ -87,6 +101,8 @@ class Admission:
             facts.has_finished = await self._ownership.has_finished(attempt)
         elif action is Action.CHECK_REVOKED:
             facts.is_revoked = await self._worker.revocations.includes(request)
+            if not facts.is_revoked and self._may_have_ended(attempt):
+                facts.is_revoked = await self._ownership.has_ended_unrun(request)
             facts.has_checked_revoked = True
         elif await postpone(
             self._transport,

@@ -17,7 +17,7 @@ import trio
 
 from leveret.task_protocol import states
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.result_reader import Report
+from leveret.task_protocol.result_reader import Report, ResultReader
 from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER
 from leveret.tasks.protocol.message import BRANCH_HEADER, POSTPONED_HEADER, RESENT_HEADER, Request
 from leveret.tasks.protocol.operations import OperationChannel
@@ -108,6 +108,18 @@ class DuplicateFilter:
         number = Report.from_headers(request.headers).call_number
         reports = map(Report.from_headers, await self._stored_states.get(request.id) or ())
         return any(one.state == states.REVOKED and one.call_number >= number for one in reports)
+
+    async def has_ended_unrun(self, request: Request) -> bool:
+        """Return whether a call's state is REVOKED for good, so that no result would count."""
+        if self._app._results.destination(request.reply_to) != RESULT_STREAM:
+            return False
+        reader = ResultReader[None](keeps_history=False)
+        for headers in await self._stored_states.get(request.id) or ():
+            reader.add(None, Report.from_headers(headers))
+        if (state := reader.current) is None or state.state != states.REVOKED:
+            return False
+        number = Report.from_headers(request.headers).call_number
+        return state.is_permanent and state.call_number >= number
 
     async def _read_states(self, ids: set[str]) -> dict[str, list[Mapping[str, object]]]:
         """Return the headers of each task's states in the result stream."""

@@ -93,6 +93,10 @@ class TaskOwnership:
             and await self._duplicates.is_stored_as_revoked(request)
         )
 
+    async def has_ended_unrun(self, request: Request) -> bool:
+        """Return whether a call is stored as REVOKED, although it has a message."""
+        return await self._duplicates.has_ended_unrun(request)
+
     def make_permanent(self, call: ReceivedCall) -> None:
         """Stop checking an attempt, because the broker has confirmed its early acknowledgement."""
         call.receipt = None
