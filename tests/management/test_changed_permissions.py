@@ -114,3 +114,35 @@ async def test_a_dropped_call_ends_its_chord_unless_it_may_be_forged(
 
     assert {"messages": 1} == deleted.fields
     assert is_kept == (200 == chord.status)
+
+
+@pytest.mark.parametrize(("write", "is_kept"), [(".*", False), ("^own$", True)])
+async def test_a_call_stays_doubtful_after_its_publisher_is_deleted(
+    autojump_clock, write, is_kept
+) -> None:
+    headers = {"task": "mail", "id": "7", "group": "8"}
+    message = {
+        "properties": {"headers": headers, "content_type": "application/json"},
+        "routing_key": "",
+        "payload": json.dumps([[], {}, {"chord": {"task": "report"}}]),
+        "payload_encoding": "string",
+    }
+    async with (
+        managed() as here,
+        worker(Mailer().app, here.cluster.url),
+        connect(here.cluster.url) as connection,
+        connection.channel() as channel,
+    ):
+        for queue in "own", f"{CHORD_QUEUE_PREFIX}8":
+            await channel.declare_queue(queue)
+        await channel.declare_exchange("own", "fanout")
+        await channel.bind_queue("own", "own")
+        ada = await add_user(here.api, "ada", "", write, "^own$")
+        await ada.call("POST", "/api/exchanges/%2F/own/publish", message)
+        await here.api.call("DELETE", "/api/users/ada")
+        deleted = await here.api.call("POST", "/api/queues/%2F/own/discard", {"sequences": [1]})
+        await trio.sleep(5)
+        chord = await here.api.call("GET", f"/api/queues/%2F/{CHORD_QUEUE_PREFIX}8")
+
+    assert {"messages": 1} == deleted.fields
+    assert is_kept == (200 == chord.status)

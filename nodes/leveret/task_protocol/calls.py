@@ -19,6 +19,9 @@ from leveret.amqp.errors import AmqpError
 from .enqueued import shown_name_in
 from .histories.names import is_history_queue
 
+RESTRICTED_HEADER: Final = "x-restricted"
+"""A node adds it to a call whose publisher may not use the default exchange. Such a user can't
+store results, and so must not get a node to store any by dropping the message."""
 REPR_LENGTH_MAX: Final = 1024
 """The maximum length of the `argsrepr` and `kwargsrepr` headers, used by logs and monitors."""
 _GIVEN_TEXT_LENGTH_MAX: Final = 8 * REPR_LENGTH_MAX

@@ -8,12 +8,14 @@ import trio
 
 from leveret.broker.queues.logs.shard import Shard
 from leveret.client import Properties, connect
+from leveret.extensions.resumption import GRACE_S
 from leveret.jobs import search
 from leveret.jobs.lookup import look_up
 from leveret.jobs.revocations.confirmation import read_states
 from leveret.jobs.trash import delivered_calls, emptier, final_states
 from leveret.node.operations.errors import OperationError
 from leveret.node.operations.table import SUPERUSER
+from leveret.task_protocol.lifetimes import keep_header
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX, KEY_QUEUE_PREFIX, RESULT_STREAM
 from leveret.task_protocol.results import CALL_NUMBER_HEADER, REUSABLE_HEADER, TaskMeta
 from leveret.tasks import chain, chord
@@ -593,6 +595,7 @@ async def test_a_rejected_call_ends_after_a_restart_with_its_chord(app, feed, le
         await trio.sleep(0.5)
         await here.cluster.stop(1)
         await here.cluster.start(1)
+        await trio.sleep(GRACE_S)  # Until then, the worker that rejected it may come back.
         assert {"body"} == await revoked(here, "body")
 
 
@@ -608,6 +611,48 @@ async def test_a_consumer_may_store_a_failure_after_its_reject(leveret_drops, de
         report.properties.headers[REUSABLE_HEADER] = True  # as for Celery's workers
         await channel.publish(report.body, RESULT_STREAM, properties=report.properties)
         assert not await revoked(here, "a")
+
+
+async def store_briefly(channel, id_) -> None:
+    """Store a failure, and wait until it has expired."""
+    report = state_message(TaskMeta(id_, "FAILURE"), RESULT_STREAM, id_, "json")
+    report.properties.headers |= keep_header(1)
+    await channel.publish(report.body, RESULT_STREAM, properties=report.properties)
+    await trio.sleep(10)
+
+
+@pytest.mark.parametrize("has_older", [False, True])
+async def test_a_rejected_call_whose_result_may_have_expired_gets_no_state(
+    leveret_drops, has_older
+):
+    leveret_drops.expect("rejected", "farm", count=2)
+    async with farm() as (here, channel):
+        if has_older:
+            report = state_message(TaskMeta("old", "SUCCESS"), RESULT_STREAM, "old", "json")
+            await channel.publish(report.body, RESULT_STREAM, properties=report.properties)
+            await trio.sleep(10)
+        await send(channel, "has run", ignore_result=False)
+        await store_briefly(channel, "has run")
+        assert not await read_states(here.parts[1], "/", ["has run"])
+        await send(channel, "later", ignore_result=False)
+        for _ in range(2):
+            await (await channel.get("farm")).reject(requeue=False)
+        assert {"later"} == await revoked(here, "has run", "later")
+
+
+async def test_a_rejected_call_gets_no_state_while_a_celery_worker_may_store_one(leveret_drops):
+    leveret_drops.expect("rejected", "farm")
+    async with farm() as (here, channel):
+        await channel.declare_exchange("celery.pidbox", "fanout")
+        await channel.declare_queue("fox.celery.pidbox")
+        await channel.bind_queue("fox.celery.pidbox", "celery.pidbox")
+        commands = channel.consume("fox.celery.pidbox")
+        await send(channel, "a", ignore_result=False)
+        await (await channel.get("farm")).reject(requeue=False)
+        with trio.move_on_after(20):
+            async for command in commands:
+                await command.ack()
+        assert not await read_states(here.parts[1], "/", ["a"])
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from leveret.actors import Latch, tell
 from leveret.actors.pacing import Steps, paced
 from leveret.amqp import errors
-from leveret.amqp.delivery import Record
+from leveret.amqp.delivery import Record, with_header
 from leveret.amqp.events import split_route
 from leveret.amqp.messages import summarize_records
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
@@ -23,6 +23,7 @@ from leveret.broker.publishing.order import ConnectionOrder
 from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_RESULTS_ROUTING_KEY
 from leveret.extensions.resumption import DeliveryClaim
+from leveret.task_protocol.calls import RESTRICTED_HEADER, read_call
 
 from .notifications import firehose_origin
 from .owner_checks import OwnerChecks, needs_log
@@ -76,6 +77,8 @@ class _AuthorizedRoute(NamedTuple):
     exchange: str
     routing_key: str
     actor: Ref[PublishBatch]
+    is_restricted: bool
+    """See `RESTRICTED_HEADER`."""
 
 
 class PublishHandler:
@@ -197,6 +200,8 @@ class PublishHandler:
         authorized = self._route_cache.get(route) or self._authorize(route)
         if authorized is None:
             return False
+        if authorized.is_restricted:
+            records[:] = map(_mark_restricted, records)
         present, found, body_bytes, smallest, largest = summarize_records(records, self._markers)
         is_traced = found > _CHECKED_MARKER_BITS  # The higher bits are for the traced headers.
         if present & CHECKED_PROPERTIES or found & _CHECKED_MARKER_BITS or self._stamps is not None:
@@ -216,7 +221,9 @@ class PublishHandler:
             return None
         if len(self._route_cache) >= CACHED_ROUTES_MAX:
             self._route_cache.clear()
-        authorized = self._route_cache[route] = _AuthorizedRoute(exchange, routing_key, actor)
+        is_restricted = bool(exchange) and not self._permissions.reaches_all_queues()
+        authorized = _AuthorizedRoute(exchange, routing_key, actor, is_restricted)
+        self._route_cache[route] = authorized
         return authorized
 
     def _check_and_add(
@@ -596,6 +603,18 @@ class PublishHandler:
     def _commit(self, actors: list[Ref[PublishBatch]]) -> Steps[None]:
         self._flow.release_transaction(self._transaction.cost_bytes)
         yield from map(self.send_batch, self._transaction.take_batches(), actors)
+
+
+def _mark_restricted(record: bytes) -> bytes:
+    """Add `RESTRICTED_HEADER` to a task's call, and leave any other message as it is."""
+    if read_call(Record(record).header) is None:
+        return record
+    marked = with_header(record, RESTRICTED_HEADER, 1)
+    if (call := read_call(Record(marked).header)) is None or RESTRICTED_HEADER not in call.headers:
+        raise errors.precondition_failed(
+            f"the call's headers leave no room for '{RESTRICTED_HEADER}'. Make them smaller"
+        )
+    return marked
 
 
 def _record_mixed_results(

@@ -138,6 +138,16 @@ class ClientPermissions:
         """Return whether the user may publish with another user's `user_id`."""
         return "impersonator" in self.tags()
 
+    def reaches_all_queues(self) -> bool:
+        """Return whether the user may use the default exchange. No outside back end is asked."""
+        if self._outside_user is not None and self._outside_user.rules is not None:
+            return False
+        try:
+            self.check_resource("exchange", "", "write")
+        except errors.AmqpError:
+            return False
+        return True
+
     def authorize_publish(self, exchange: str, routing_key: str) -> Ref[PublishBatch] | None:
         """Check a publish, and return the exchange's actor or None if it is unknown here.
 

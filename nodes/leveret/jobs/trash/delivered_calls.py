@@ -1,7 +1,7 @@
 """Decides about the dropped calls that a consumer had: it rejected them, or their queue is gone.
 
 That consumer may still run such a call, or store its outcome. So the call waits in the trash, and
-ends only if it should have a result, has none, and nobody has it any more.
+ends only if it should have a result, has never had one, and nobody has it any more.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from leveret.broker.queues.actions.peek import FindIntactSince
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.replicated.trash import source_uid
 from leveret.broker.stream_keys import DELETE_HEADER
@@ -20,6 +21,8 @@ from leveret.jobs.context import JobContext
 from leveret.jobs.revocations.call_states import read_deciding
 from leveret.jobs.revocations.store import read_newest
 from leveret.jobs.whereabouts import read_call_states
+from leveret.node.operations.leaders import call_queue_leader, pass_barrier, run_as_leader
+from leveret.node.operations.operation import node_operation
 from leveret.task_protocol import states
 from leveret.task_protocol.entries import has_raised_ignore, record_key
 from leveret.task_protocol.names import RESULT_STREAM
@@ -32,6 +35,26 @@ PAUSE_S: Final = 1.5
 DOUBT_S: Final = 600.0
 """For how long a call stays in the trash if it is neither seen in a worker nor proved absent. It
 then leaves without a state."""
+TIME_ERROR_MS: Final = 2_000
+"""How much the logs of a queue and of the results may disagree about the cluster's time."""
+
+
+@node_operation("node find_intact_times")
+async def find_local_intact(context: JobContext, uid: int, times_ms: list[int]) -> list[int]:
+    """Return the times since which a stream that this node leads has lost no new record."""
+    await pass_barrier(context, uid)
+    return await run_as_leader(context, uid, FindIntactSince(sorted(times_ms)))
+
+
+async def _with_all_records(
+    context: JobContext, vhost: str, calls: Sequence[DroppedCall]
+) -> set[str]:
+    """Return the calls of which no record can have expired, or have been deleted."""
+    if not calls or (stream := context.catalog.model.queue(vhost, RESULT_STREAM)) is None:
+        return set()
+    since = [max(one.arrived_ms - TIME_ERROR_MS, 0) for one in calls]
+    intact = set(await call_queue_leader(context, stream, find_local_intact, times_ms=since))
+    return {one.call.id for one, time_ms in zip(calls, since, strict=True) if time_ms in intact}
 
 
 def expects_result(one: DroppedCall) -> bool:
@@ -74,7 +97,7 @@ class DeliveredCalls:
         ids = await self._without_outcome([*calls.values()])
         waiting: set[str] = set()
         is_rejected = bool(self._context.catalog.model.queue_by_uid(source_uid(self.trash.uid)))
-        if ids and not is_rejected:
+        if ids:
             absent, waiting = await self._find_absent(ids)
             # A worker stores an outcome before it lets go of its call.
             ids = await self._without_outcome([c for c in calls.values() if c.call.id in absent])
@@ -96,6 +119,7 @@ class DeliveredCalls:
         newest = await read_newest(context, vhost, RESULT_STREAM, [*ids, *map(record_key, ids)])
         headers = {key: properties.headers or {} for key, properties in newest.items()}
         found = set()
+        stateless = []
         for one, id_ in zip(calls, ids, strict=True):
             if id_ in deciding:
                 report = Report.from_headers(deciding[id_].headers or {})
@@ -105,8 +129,11 @@ class DeliveredCalls:
             else:
                 is_open = one.is_pending and DELETE_HEADER not in headers.get(id_, {})
             if is_open and not has_raised_ignore(headers.get(record_key(id_), {})):
-                found.add(id_)
-        return found
+                if id_ in deciding:
+                    found.add(id_)
+                else:
+                    stateless.append(one)
+        return found | await _with_all_records(context, vhost, stateless)
 
     async def _find_absent(self, ids: set[str]) -> tuple[set[str], set[str]]:
         """Return the calls that nobody has, and those that are worth another look."""

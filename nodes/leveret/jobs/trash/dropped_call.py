@@ -8,7 +8,7 @@ from typing import NamedTuple
 from leveret.amqp.delivery import Record
 from leveret.broker.queue_traits import traits_of
 from leveret.jobs.context import JobContext
-from leveret.task_protocol.calls import Call, read_call
+from leveret.task_protocol.calls import RESTRICTED_HEADER, Call, read_call
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.successors import Successors, read_successors
 
@@ -19,6 +19,7 @@ class DroppedCall(NamedTuple):
     is_pending: whether it is known not to have ended, even if it has no stored state.
     is_only_copy: False if another queue may have given the call to a worker.
     is_discarded_failure: whether an operator has removed it from the failed calls.
+    arrived_ms: when its message has reached the queue, or 0 if that is unknown.
     may_fail_later: whether its consumer may still store a failure, which should then count.
     """
 
@@ -27,6 +28,7 @@ class DroppedCall(NamedTuple):
     is_pending: bool
     is_only_copy: bool
     is_discarded_failure: bool
+    arrived_ms: int = 0
     may_fail_later: bool = False
 
 
@@ -54,7 +56,11 @@ def read_dropped_call(
     if (call := read_call(record.header, lambda: body)) is None:
         return None
     # A dead letter's own exchange says nothing about its publisher.
-    if not is_trusted(str(call.headers.get("x-first-death-exchange", ""))):
+    if not is_trusted(first_exchange := str(call.headers.get("x-first-death-exchange", ""))):
+        return None
+    # Its publisher may have lost its permissions since. Only protocol 2 gets the mark.
+    is_doubtful = RESTRICTED_HEADER in call.headers or "task" not in (call.properties.headers or {})
+    if is_doubtful and (record.exchange or first_exchange):
         return None
     queue = context.catalog.model.queue_by_uid(uid)
     traits = None if queue is None else traits_of(queue)

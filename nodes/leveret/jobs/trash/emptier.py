@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from leveret.actors import paced
+from leveret.actors import ActorStopped, paced
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.interfaces import read_record
@@ -26,6 +26,7 @@ from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import Location
 from leveret.broker.queues.replicated.trash import source_uid
+from leveret.consensus.entries import payload_timestamp
 from leveret.jobs.context import JobContext
 from leveret.node.operations.errors import OperationError
 from leveret.storage import DamagedEntry, EntryView
@@ -80,7 +81,7 @@ async def _try_step(
     try:
         with trio.move_on_after(STEP_TIMEOUT_S):
             return await _Step(context, queue_log, wait).run()
-    except (OperationError, AmqpError) as error:
+    except (OperationError, AmqpError, ActorStopped) as error:
         log.debug("the calls of some dropped messages can't end yet: %s", error)
     except Exception:
         log.exception("could not end the calls of some dropped messages; trying again")
@@ -204,6 +205,9 @@ class _Step:
             self._calls.append(call)
         elif expects_result(call):
             if sequence < self._due_stop:
+                if isinstance(self._log, Shard):
+                    stamp_ms = payload_timestamp(self._log.read(location.entry))
+                    call = call._replace(arrived_ms=self._log.dates.date_of(stamp_ms))
                 self._delivered[sequence] = call
             else:
                 self._waiting.add(sequence)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self, cast
 
 from leveret.client import Properties
 from leveret.client.type_tags import TYPES_HEADER
-from leveret.task_protocol.calls import printable_text, truncated_repr
+from leveret.task_protocol.calls import RESTRICTED_HEADER, printable_text, truncated_repr
 from leveret.task_protocol.enqueued import shown_name
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.labels import labels_in
@@ -84,6 +84,7 @@ PROTOCOL_HEADERS: Final = frozenset(
         POSTPONED_HEADER,
         UNKNOWN_SINCE_HEADER,
         FAILURE_HEADER,
+        RESTRICTED_HEADER,
         FENCING_TOKEN_HEADER,
         SNOOZES_HEADER,
         TYPES_HEADER,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
@@ -11,7 +12,7 @@ from leveret.broker.queues.leader.chunk_unpacker import ChunkCursor
 from .action import LeaderAction
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from leveret.broker.queues.leader.consumer import ConsumerKey
     from leveret.broker.queues.leader.queue_leader import QueueLeader
@@ -156,6 +157,35 @@ class ReadNextSequence(LeaderAction[int]):
     def execute_on_stream(self, leader: StreamLeader) -> None:
         """Reply at once."""
         self.reply(leader.state.next_sequence)
+
+
+class FindIntactSince(LeaderAction[list[int]]):
+    """Returns those of some ascending times since which a stream has kept all that has arrived."""
+
+    def __init__(self, times_ms: Sequence[int]) -> None:
+        super().__init__()
+        self._times_ms = times_ms
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply with none, because a queue keeps nothing that it has delivered."""
+        self.reply([])
+
+    def execute_on_stream(self, leader: StreamLeader) -> None:
+        """Reply at once."""
+        state = leader.state
+
+        def is_intact(time_ms: int) -> bool:
+            if state.arrivals is None:
+                return True
+            if (first := state.arrivals.first_since(leader.dates.timestamp_at(time_ms))) is None:
+                return True
+            if first == state.arrivals.first_since(
+                0
+            ):  # Earlier times have left with their messages.
+                first = 1
+            return state.live_count_from(first) == state.next_sequence - first
+
+        self.reply(list(self._times_ms[bisect_left(self._times_ms, True, key=is_intact) :]))
 
 
 def peek_message(
