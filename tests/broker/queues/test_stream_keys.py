@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from leveret.broker.queues.leader import stream_leader
 from leveret.broker.queues.leader.stream_leader import StreamLeader
 from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.replicated.key_index import hash_key
@@ -119,6 +120,27 @@ async def test_a_compacted_stream_keeps_the_newest_message_of_each_key(
 
         assert 5 == (await stored(leaders)).live_count
         assert ["k1=97", "k2=98", "k0=99"] == await read(channel)
+
+
+async def test_an_old_key_does_not_keep_the_arrival_time_of_each_later_second(
+    leaders: list[StreamLeader], monkeypatch
+) -> None:
+    monkeypatch.setattr(stream_leader, "SPARE_ARRIVALS_MAX", 2)
+    monkeypatch.setattr(stream_leader, "STEP_MESSAGES_MAX", 4)
+    async with cluster(1) as nodes, stream_at(nodes.url, stream_compact=True) as channel:
+        times_ms = {}
+        for second in range(60):
+            is_kept = second in {0, 30}
+            await put(channel, f"k{second}=" if is_kept else "hot=")
+            if is_kept:
+                times_ms[second + 1] = leaders[-1].state.arrivals.latest_arrival_time_ms(second + 1)
+            await trio.sleep(1)
+
+        arrivals = (await stored(leaders)).arrivals
+        assert arrivals.row_count <= 12
+        assert times_ms == {one: arrivals.latest_arrival_time_ms(one) for one in times_ms}
+        assert 31 == arrivals.first_since(times_ms[31] - 1)
+        assert ["k0=", "k30=", "hot="] == await read(channel)
 
 
 async def test_retention_shrinks_the_index(leaders: list[StreamLeader]) -> None:

@@ -19,6 +19,7 @@ from trio.testing import MockClock
 from chaos.simulation.constants import with_constants
 from leveret.amqp import spec
 from leveret.broker.queues.replicated.key_index import BUCKET_COUNT
+from leveret.task_protocol.lifetimes import ABANDONED_S
 from leveret.task_protocol.revocations import REVOCATION_STORE_ARGUMENTS
 from tests.size.aging import client_scenarios, task_scenarios, workflow_scenarios  # noqa: F401
 from tests.size.aging.farm import DAY_S
@@ -71,8 +72,9 @@ async def _repeat(site: Installation, names: Collection[str], count: int) -> Non
 
 async def _pass_retention(site: Installation) -> None:
     await skip(25)
-    for _ in range(3):  # A deletion may leave a tombstone, which has its own retention.
-        trio.lowlevel.current_clock().jump(8 * DAY_S)
+    # A deletion may leave a tombstone, which has its own retention.
+    for seconds in ABANDONED_S + 2 * DAY_S, 8 * DAY_S, 8 * DAY_S:
+        trio.lowlevel.current_clock().jump(seconds)
         await skip(12)
     await trim_logs(site)
 

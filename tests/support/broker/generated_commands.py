@@ -26,6 +26,7 @@ FOR_STREAMS = {
     commands.IndexKeys,
     commands.IndexFilterValues,
     commands.RemoveKeyed,
+    commands.ForgetArrivals,
     commands.AppendChunk,
     commands.StoreOffset,
     commands.Query,

@@ -54,6 +54,7 @@ _SKIPPABLE_COMMANDS: Final = {
     commands.AdvanceWatermark,
     commands.CountRequeue,
     commands.Exempt,
+    commands.ForgetArrivals,
 }
 """Skipping these commands only causes redeliveries."""
 _UIDS_SKIPPED: Final = 1 << 20

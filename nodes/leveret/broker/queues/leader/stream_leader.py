@@ -35,6 +35,7 @@ from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.stream_arguments import UNREACHABLE_SEQUENCE
 from leveret.consensus import Durability
+from leveret.transport import Format
 
 from .base import Leader
 from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
@@ -75,6 +76,8 @@ SCANNED_VALUES_KEPT_MS: Final = 60_000
 """How long they outlive the last reader with a filter, which may be reconnecting."""
 COMPACTION_WAIT_MS: Final = 60_000
 """The longest time that the size limit waits for compaction, which may never catch up."""
+SPARE_ARRIVALS_MAX: Final = 1_000
+"""How many seconds without a remaining message a small stream may remember."""
 
 
 class UnpackingUnfinished(Exception):
@@ -156,6 +159,8 @@ class StreamLeader(Leader):
         """The oldest message, if the timer is set to fire by the time that it expires."""
         self._indexer: KeyIndexer | None = None
         self._compaction_deadline_ms = 0
+        self._arrivals_cursor = 0
+        self._swept_arrivals_count = 0
         self._result_expiry: ResultExpiry | None = None
         self._log_limit: LogLimit | None = None
 
@@ -254,6 +259,7 @@ class StreamLeader(Leader):
             self._log_limit.advance(state)
         if self._indexer is not None:
             self._indexer.release_entry()
+            self._sweep_arrivals(state)
         self._unpacker.clear()
         self._filter_values.release_entry()
         self._enforce_retention(state)
@@ -654,6 +660,24 @@ class StreamLeader(Leader):
             corrections=self._context.clock_corrections,
         )
         self.indexer.on_indexed = self._result_expiry.on_indexed
+
+    def _sweep_arrivals(self, state: QueueState) -> None:
+        """Take a step of forgetting arrival times, if most of them have no message left.
+
+        Removal by key leaves gaps, so one old message would keep a row for each later second.
+        """
+        count = 0 if state.arrivals is None else state.arrivals.row_count
+        if (
+            count <= 2 * state.live_count + SPARE_ARRIVALS_MAX
+            or count == self._swept_arrivals_count
+            or self.cluster_format < Format.SPARSE_ARRIVALS
+        ):
+            return
+        self._swept_arrivals_count = count
+        start = self._arrivals_cursor if self._arrivals_cursor < count else 0
+        self._arrivals_cursor = start + STEP_MESSAGES_MAX
+        command = commands.ForgetArrivals(self.uid, start, self._arrivals_cursor)
+        self._log.submit(command.encode(), lambda _: None, Durability.SYNCED_DEFERRED)
 
     def _enforce_retention(self, state: QueueState) -> None:
         """Submit the removal of messages that exceed the age or size limit."""

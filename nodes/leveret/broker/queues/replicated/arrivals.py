@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
+from itertools import compress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     ArrivalsWire = Sequence[bytes]
 
@@ -30,6 +31,11 @@ class ArrivalTimes:
         """The seconds in which messages arrived.
 
         They ascend strictly, even if a new leader's clock is behind the previous leader's."""
+
+    @property
+    def row_count(self) -> int:
+        """The number of seconds that the index has."""
+        return len(self._seconds)
 
     def record(self, first: int, timestamp_ms: int) -> None:
         """Record that the messages from sequence number `first` on arrived at `timestamp_ms`."""
@@ -62,6 +68,18 @@ class ArrivalTimes:
         rows = max(bisect_right(self._first_sequences, sequence) - 1, 0)
         if rows:
             del self._first_sequences[:rows], self._seconds[:rows]
+
+    def forget_empty(self, start: int, stop: int, next_message: Callable[[int], int]) -> None:
+        """Drop the rows from `start` to `stop` that have no message left, but never the last row.
+
+        next_message: returns the first message that remains from a sequence number on.
+        """
+        firsts = self._first_sequences
+        start = max(start, 0)
+        stop = max(start, min(stop, len(firsts) - 1))
+        are_used = [next_message(firsts[row]) < firsts[row + 1] for row in range(start, stop)]
+        for column in firsts, self._seconds:
+            column[start:stop] = array("Q", compress(column[start:stop], are_used))
 
     def to_wire(self) -> list[bytes]:
         """Return plain values for a snapshot."""

@@ -579,6 +579,14 @@ class RemoveKeyed(ChangeMessages, tag=35):
     removal_code: int = 0
 
 
+@_declare(Format.SPARSE_ARRIVALS, Waits.NOTHING)
+class ForgetArrivals(QueueCommand, tag=96):
+    """Drop those of these rows of the arrival times whose messages have all been removed."""
+
+    start_row: int
+    stop_row: int
+
+
 @_declare(Format.STREAM_COMMANDS, Waits.ALL_DELIVERIES, creates_queue=True)
 class AppendChunk(QueueCommand, tag=16):
     """Append the chunk in the raw bytes (see `chunks`), skipping duplicate entries."""

@@ -726,6 +726,17 @@ class ShardMachine:
         )
         return OK
 
+    def _forget_arrivals(
+        self, queue: QueueState, _: _Origin, command: commands.ForgetArrivals
+    ) -> object:
+        def next_message(sequence: int) -> int:
+            found = next(queue.messages_and_chunks_from(sequence), None)
+            return queue.next_sequence if found is None else found[0]
+
+        if queue.arrivals is not None:
+            queue.arrivals.forget_empty(command.start_row, command.stop_row, next_message)
+        return OK
+
     def _append_chunk(
         self, origin: _Origin, command: commands.AppendChunk, raw: memoryview
     ) -> object:
@@ -809,6 +820,7 @@ class ShardMachine:
             _handle(commands.IndexKeys, _index_keys),
             _handle(commands.IndexFilterValues, _index_keys),
             _handle(commands.RemoveKeyed, _remove_keyed),
+            _handle(commands.ForgetArrivals, _forget_arrivals),
             _handle(commands.StoreOffset, _store_offset),
             _handle(commands.Join, _change_group),
             _handle(commands.StepDown, _change_group),
