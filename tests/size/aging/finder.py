@@ -28,8 +28,9 @@ from tests.size.finder import BOUNDED_BY_A_SETTING, trim_logs
 from tests.size.meters import SMALL_CACHES, Words, object_counts
 
 COUNT = 1
-BOUNDED = (*BOUNDED_BY_A_SETTING, "amqp.fields:_NAME_CACHE")
-"""A compiled module has its bounds built in, so they can't be made small."""
+BOUNDED = (*BOUNDED_BY_A_SETTING, "amqp.fields:_NAME_CACHE", "ResultCache._metas")
+"""A compiled module has its bounds built in, so they can't be made small. The cache of results
+exceeds its cap by the handles that await the garbage collector. A kept handle shows as its pin."""
 SMALL_CAPS = (
     SMALL_CACHES
     | dict.fromkeys(
