@@ -9,11 +9,12 @@ import pytest
 import trio
 
 from leveret.tasks import App
-from leveret.tasks.app import base
+from leveret.tasks.app import base, name_check
 from leveret.tasks.beat import Beat
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.testing import broker
 from leveret.testing.tasks import worker
+from tests.support.http_api import managed
 
 
 @pytest.fixture(autouse=True)
@@ -182,6 +183,18 @@ async def test_services_with_one_queue_need_names_of_their_own(
         with is_refused("it has none of these tasks"):
             await start(shop(tasks=["invoice"]))
         await start(shop(tasks=["invoice"], name="billing"))
+
+
+async def test_a_worker_defends_its_names_with_one_inbox_after_restarts(autojump_clock):
+    async with managed() as here, service(here.cluster.url, "unique"):
+        for _ in range(2):
+            await here.cluster.restart(1)
+            await trio.sleep(15)
+
+        names = {queue.name for queue in here.parts[1].catalog.model.queues("/")}
+        assert 1 == sum(name.endswith(name_check.EXCHANGE) for name in names - {name_check.ROSTER})
+        with is_refused("its tasks go to shop, and these to billing"):
+            await start(service(here.cluster.url, "unique", queue="billing"))
 
 
 async def test_each_worker_with_one_name_gets_each_command():

@@ -89,7 +89,7 @@ async def hold_names(
                 reason = errors.exceptions[0]
                 log.warning("could not ask whether another service uses the same names: %s", reason)
                 holder.start()
-        if is_refused:  # each attempt would leave an inbox, and a warning in the broker's log
+        if is_refused:  # each attempt would leave a warning in the broker's log
             return
         await trio.sleep(backoff.next())
 
@@ -101,7 +101,8 @@ class _Holder:
         self._service = service
         self._task_status = task_status
         self.has_started = False
-        self._inbox = ""
+        self._inbox = f"{new_id()}.{EXCHANGE}"
+        """It keeps its name, because a reconnect declares the earlier inbox again."""
         self._answers = False
         self._membership: Deliveries | None = None
         """The roster's consumer, which would end without a reference."""
@@ -115,7 +116,6 @@ class _Holder:
     async def serve(self, channel: Channel) -> None:
         """Join the roster, and answer until the channel fails."""
         self._answers = False
-        self._inbox = f"{new_id()}.{EXCHANGE}"
         await channel.declare_exchange(EXCHANGE, "direct", durable=False)
         await channel.declare_queue(
             self._inbox,
