@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from functools import partial
+from types import FunctionType, MethodType
 from typing import Final
 
 from .errors import Misuse
@@ -50,8 +51,10 @@ def check_handler_result(result: object, advice: str) -> None:
         )
 
 
-def _call_targets(function: object) -> tuple[object, object]:
-    """Return `function` with any `partial` unwrapped, and the `__call__` method of its class."""
+def _call_targets(function: object) -> tuple[object, ...]:
+    """Return `function` with any `partial` unwrapped, and the `__call__` of a callable object."""
     while isinstance(function, partial):
         function = function.func
+    if isinstance(function, (FunctionType, MethodType)):
+        return (function,)
     return function, type(function).__call__

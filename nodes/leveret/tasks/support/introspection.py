@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from annotationlib import Format
 from collections.abc import Callable
+from types import FunctionType
 
 
 def signature_of(
@@ -17,6 +18,13 @@ def signature_of(
     return inspect.signature(
         function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
     )
+
+
+def is_async(function: object) -> bool:
+    """Like `inspect.iscoroutinefunction`, but much faster for a function without wrappers."""
+    if type(function) is FunctionType and not vars(function):  # an attribute may mark it as async
+        return bool(function.__code__.co_flags & inspect.CO_COROUTINE)
+    return inspect.iscoroutinefunction(function)
 
 
 def is_from_kombu(value: object) -> bool:

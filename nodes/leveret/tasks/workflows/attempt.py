@@ -31,6 +31,7 @@ from leveret.tasks.results.records import encode_value, late_output_error, no_re
 from leveret.tasks.sending.signature import Signature
 from leveret.tasks.support import tenants
 from leveret.tasks.support.current import current_call
+from leveret.tasks.support.introspection import is_async
 
 from . import calls, messages
 from .context import StepContext, running_function
@@ -267,7 +268,7 @@ class Attempt:
         return TimedOut(f"the step {self._step.name} has timed out")
 
     async def _call_function(self) -> object:
-        if self._step.on_asyncio or inspect.iscoroutinefunction(self._call):
+        if self._step.on_asyncio or is_async(self._call.func):
             return await self._run_async(self._call)
         value = await self._in_thread(partial(copy_context().run, self._call_as_task, self._call))
         # A lambda or a callable object may return a coroutine, too.

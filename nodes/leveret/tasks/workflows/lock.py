@@ -42,7 +42,8 @@ class RunLock:
         """The first message since the consumer started or resumed. It is stale in between."""
         self._connection = connection
         self._run = run
-        self._has_consumer_ended = False
+        self.is_lost = False
+        """Whether this worker won't get the lock back."""
 
     @asynccontextmanager
     async def hold(self) -> AsyncIterator[None]:
@@ -90,14 +91,14 @@ class RunLock:
         try:
             await self._deliveries.hand_to(take)
         except ClientError:
-            self._has_consumer_ended = True
+            self.is_lost = True
             raise
 
     @property
     def is_held(self) -> bool:
         """Whether the lock is neither lost nor waiting for a reconnect. Any thread may ask."""
         first = self.first_delivery
-        return not self._has_consumer_ended and (first is None or not first.is_stale)
+        return not self.is_lost and (first is None or not first.is_stale)
 
     def start_request(self, method: Method, reply: type[Method]) -> Callable[[], Awaitable[object]]:
         """Send a request about the run's queue. Return a function that waits for the reply.
@@ -120,7 +121,7 @@ class RunLock:
         lowlevel.expect_cancel(self._deliveries)
         wait_for_reply = self.start_request(spec.QueueDelete(queue=self._run), spec.QueueDeleteOk)
         await wait_for_reply()
-        self._has_consumer_ended = True
+        self.is_lost = True
 
     def try_publish(self, body: bytes, queue: str, properties: Properties) -> None:
         """Publish without a confirm, if that is possible at once and under the lock."""
@@ -155,11 +156,6 @@ class RunLock:
     def recent_takeovers(self) -> int:
         """How many of those came recently, and after an owner's last record."""
         return self.record_owner.recent_takeovers
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether this worker won't get the lock back."""
-        return self._has_consumer_ended
 
     def release(self) -> None:
         """Let the next worker take the run at once, and trust that its history shows all work."""

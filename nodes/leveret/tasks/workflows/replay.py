@@ -9,8 +9,9 @@ from contextlib import contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from threading import get_ident
+from types import MethodType
 from typing import Any, Final
-from weakref import WeakMethod
+from weakref import proxy
 
 from outcome import Error, Value
 
@@ -546,11 +547,5 @@ def _has_version(written: Record, name: str) -> bool:
 
 def _weakly[**P, T](method: Callable[P, T]) -> Callable[P, T]:
     """Return a callback for a part of a replay, which must not keep the replay alive."""
-    reference = WeakMethod(method)
-
-    def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        bound = reference()
-        assert bound is not None, "only a replay runs its parts"
-        return bound(*args, **kwargs)
-
-    return call
+    assert isinstance(method, MethodType)
+    return MethodType(method.__func__, proxy(method.__self__))
