@@ -56,6 +56,8 @@ GROUP_INDEX_HEADER: Final = "index"
 TASK_ID_HEADER: Final = "task-id"
 FAILED_HEADER: Final = "failed"
 """Marks a part whose value is an exception. Celery fails a chord only once all parts have ended."""
+RERUN_HEADER: Final = "rerun"
+"""Marks a part that an operator's rerun has led to. The chord's body may have its old failure."""
 ADDED_HEADER: Final = "added"
 """Marks a message that is no part, but announces one from `add_to_chord`."""
 RETRY_DELAY_S: Final = 0.1
@@ -94,6 +96,7 @@ def make_part(
     body: bytes,
     *,
     has_failed: bool = False,
+    is_rerun: bool = False,
     type_headers: Mapping[str, str] | None = None,
 ) -> Part:
     """Return the part of the task `request`, which is a request of Leveret or of Celery."""
@@ -102,6 +105,7 @@ def make_part(
         MULTI_PART_HEADER: MULTI_PART_HEADER in (request.headers or {}),
         TASK_ID_HEADER: request.id,
         **({FAILED_HEADER: True} if has_failed else {}),
+        **({RERUN_HEADER: True} if is_rerun else {}),
         **(type_headers or {}),
     }
     properties = Properties(
@@ -124,6 +128,11 @@ class CompleteHeader:
     def failed_part(self) -> Part | None:
         """The first part that has failed, if any."""
         return next((part for part in self.parts if FAILED_HEADER in part.headers), None)
+
+    @property
+    def has_rerun(self) -> bool:
+        """Whether an operator's rerun has led to any part."""
+        return any(RERUN_HEADER in part.headers for part in self.parts)
 
     def values(self, decode: Callable[[Part], Any]) -> list[Any]:
         """Return the list that the chord's body gets."""

@@ -118,13 +118,13 @@ class FailurePropagator:
 
     async def reopen_chain(self, call: ReceivedCall) -> None:
         """If a rerun has succeeded or is replaced, take back the failure of its chain."""
-        if _is_rerun(call.request):
+        if is_rerun(call.request):
             await self._reopen(call, call.request.chain or ())
 
     async def reopen_chord_body(self, call: ReceivedCall, body: Mapping[str, Any]) -> None:
-        """If a rerun has completed a chord, take back the failure of its body."""
+        """Take back the failure of the body of a complete chord, of which a part has run again."""
         request = call.request
-        if request.chord is None or not _is_rerun(request):
+        if request.chord is None:
             return
         queue = ChordQueue(self._transport, str(request.group))
         round_ = self._round_of(request.chord, queue.group_id)
@@ -376,15 +376,22 @@ def _unsent_request(leaf: Signature, id_: str) -> Request:
     return request
 
 
-def _is_rerun(request: Request) -> bool:
-    """Return whether this is the first delivery of a failed call that was sent again.
+def mark_as_after_rerun(batch: OutgoingBatch) -> None:
+    """Let a rerun's successors count as reruns, because their chords may have its failure, too."""
+    for outgoing in batch.messages:
+        if "task" in (headers := outgoing.properties.headers or {}):
+            headers.setdefault(CHORDS_HEADER, [])
+
+
+def is_rerun(request: Request) -> bool:
+    """Return whether this is the first delivery of a call that was sent again, or that follows one.
 
     After an earlier delivery, its successors may have run and failed anew.
     """
     properties = request.message_properties
     has_failed = properties is not None and FAILURE_HEADER in (properties.headers or ())
-    is_rerun = has_failed or CHORDS_HEADER in request.headers
-    return is_rerun and not request.delivery_info["redelivered"]
+    is_marked = has_failed or CHORDS_HEADER in request.headers
+    return is_marked and not request.delivery_info["redelivered"]
 
 
 def log_lost_follow_ups(request: Request, error: Exception) -> None:

@@ -30,7 +30,7 @@ from leveret.tasks.worker.intake.delays import limit_blocking_delay
 from leveret.tasks.worker.ownership.owner import TaskOwnership
 
 from .call_publisher import CallPublisher
-from .failure_follow_ups import FailurePropagator
+from .failure_follow_ups import FailurePropagator, is_rerun, mark_as_after_rerun
 from .publication import FollowUps
 
 if TYPE_CHECKING:
@@ -89,7 +89,9 @@ class FollowUpSender:
         batch = OutgoingBatch()
         if request.callbacks or request.chain or request.added_to_chord:
             batch = await call.build(self._app, follow_ups.build_successors, result)
-            await self._failures.reopen_chain(call)
+            if is_rerun(request):
+                await self._failures.reopen_chain(call)
+                mark_as_after_rerun(batch)
         if request.chord is not None and not (request.chain or request.added_to_chord):
             await self._submit_chord_part(call, result)
         return batch
@@ -111,7 +113,8 @@ class FollowUpSender:
         assert request.chord is not None
         value = result.value
         encoded = serialization.encode(value, self._app.conf.result_serializer)
-        part = make_part(request, *encoded, type_headers=serialization.type_headers(value, encoded))
+        types = serialization.type_headers(value, encoded)
+        part = make_part(request, *encoded, is_rerun=is_rerun(request), type_headers=types)
         await ChordQueue(self._transport, str(request.group)).submit(
             OperationChannel(self._transport.channel, self._ownership.claim_for(call)),
             part,
@@ -150,7 +153,10 @@ class FollowUpSender:
             return
         build = partial(follow_ups.build_chord_body, body, header)
         batch = await call.build(self._app, build, result)
-        await self._failures.reopen_chord_body(call, body)
+        # After an earlier delivery, the body may have run and failed anew.
+        if header.has_rerun and not call.request.delivery_info["redelivered"]:
+            await self._failures.reopen_chord_body(call, body)
+            mark_as_after_rerun(batch)
         await self._publisher.send_follow_ups(call, batch)
 
     def _next_attempt(self, request: Request, predicate: Retry) -> OutgoingBatch:
