@@ -441,3 +441,47 @@ async def test_nothing_is_awaited_of_an_ignored_call_that_is_forgotten(app, leve
         result.forget()
         with trio.fail_after(LONG_S), pytest.raises(UnknownCall):
             await result
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize("way", ["await", "follow", "output"])
+async def test_a_wait_for_a_purged_pickled_chain_ends_while_another_waits(
+    app, nap, leveret_drops, way
+):
+    leveret_drops.expect("purged", "idle")
+    app.conf.task_serializer = "pickle"
+    async with managed() as here:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            waiting = await chain(nap.si(), nap.si()).send()
+            purged = await chain(nap.si().set(queue="idle"), nap.si()).send()
+            await here.api.call("DELETE", "/api/queues/%2F/idle/contents")
+
+            with trio.fail_after(30), pytest.raises(UnknownCall):
+                await WAITS[way](purged)
+            with trio.move_on_after(30) as patience:
+                await WAITS[way](waiting)
+            assert patience.cancelled_caught
+
+
+@pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.parametrize("shape", ["chain", "chord", "unique"])
+async def test_nothing_waits_for_a_rejected_call_that_ignores_its_result(
+    app, nap, leveret_drops, shape
+):
+    leveret_drops.expect("rejected", "idle")
+
+    @app.task(name="quiet", queue="idle", ignore_result=True, unique=shape == "unique")
+    async def quiet(): ...
+
+    jobs = {"chain": quiet.si() | nap.si(), "chord": chord([quiet.si(), nap.si()], nap.si())}
+    async with managed() as here, worker(app, here.cluster.url, queues=["celery"]):
+        result = await jobs.get(shape, quiet.si()).send()
+        async with connect(here.cluster.url) as one, one.channel() as channel:
+            await (await channel.get("idle")).reject(requeue=False)
+
+        if shape == "unique":
+            assert result.id != (await quiet.send()).id
+        else:
+            with trio.fail_after(30), pytest.raises(UnknownCall):
+                await result

@@ -3,6 +3,7 @@
 import json
 import pickle
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ import trio
 from leveret.tasks import AsyncResult, GroupResult, Signature, Task, chain, chord, group, signature
 from leveret.tasks.canvas import chunks, maybe_signature, xmap
 from leveret.tasks.result import EagerResult, result_from_tuple
+from leveret.tasks.transport.blocking_transport import BlockingTransport
 
 
 @pytest.fixture
@@ -174,6 +176,27 @@ async def test_awaiting_a_success_does_not_block_to_read_its_parents(app, add, l
         result.parent = app.AsyncResult("not-yet-seen")
 
         assert 3 == await result
+
+
+@pytest.mark.parametrize("way", ["await", "output"])
+@pytest.mark.parametrize("shape", ["chain", "chord"])
+async def test_an_async_wait_reads_the_cause_of_a_failure_without_blocking(
+    app, add, leveret_worker, shape, way
+):
+    parts = add.si(1, 2), add.si(1, "two")
+    job = chain(*parts, add.s(1), add.s(1)) if shape == "chain" else chord(parts, add.si(1, 1))
+    async with leveret_worker(app):
+        result = await job.send()
+        with pytest.raises(TypeError):
+            await result
+        for id_ in result._ids_with_parents():  # as in another process
+            app._results.cache.forget(id_)
+
+        with (
+            patch.object(BlockingTransport, "poll", side_effect=AssertionError),
+            pytest.raises(TypeError),
+        ):
+            await (result if way == "await" else anext(result.output()))
 
 
 @pytest.mark.parametrize(

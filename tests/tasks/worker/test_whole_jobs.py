@@ -277,6 +277,56 @@ async def test_a_job_is_pending_again_once_its_rerun_has_succeeded(shop, name, e
         assert end == result.state == shown["state"]
 
 
+WAITING_JOBS = {
+    "chain": lambda s: s.step("a", 5) | s.step("x") | s.step("c"),
+    "chord": lambda s: chord([s.step("a", 5), s.step("x")], s.step("c", 5)),
+    "chord with a slower part": lambda s: chord([s.step("a", 5), s.late("x")], s.step("c", 5)),
+    "chord of chains": lambda s: chord([s.step("a", 5) | s.step("x"), s.step("y")], s.step("c", 5)),
+    "nested chords": lambda s: chord(
+        [chord([s.step("a", 5), s.late("x")], s.step("y")), s.step("z")], s.step("c", 5)
+    ),
+    "chain to a chord": lambda s: s.step("a", 5) | chord([s.step("x"), s.step("y")], s.step("c")),
+}
+
+
+@pytest.mark.parametrize("name", WAITING_JOBS)
+async def test_a_wait_for_a_job_goes_on_while_its_rerun_runs(shop, name):
+    shop.broken = {"a"}
+    async with shop.open():
+        result = await WAITING_JOBS[name](shop).send()
+        await trio.sleep(2)
+        assert "FAILURE" == result.state
+        shop.broken.clear()
+        await shop.failed_calls("rerun")
+
+        assert "PENDING" == result.state
+        with pytest.raises(result.TimeoutError):
+            result.get(timeout=0)
+        assert "c" == await result
+
+
+async def test_a_chord_stays_failed_while_any_part_is_failed(shop):
+    async def expect_failure_of(name):
+        with pytest.raises(ConnectionError, match=name):
+            await result
+        assert "FAILURE" == result.state
+
+    shop.broken = {"a", "b"}
+    async with shop.open():
+        result = await chord([shop.step("a", 5), shop.step("b", 5)], shop.collect()).send()
+        await trio.sleep(2)
+        shop.broken = {"b"}
+        await shop.failed_calls("rerun", id=result.parent[0].id)
+        await expect_failure_of("b")
+
+        shop.broken.clear()
+        shop.detours["b"] = lambda _, task: task.retry(args=["again"], countdown=WAIT_S)
+        await shop.failed_calls("rerun")
+        assert "PENDING" == result.state
+        shop.broken = {"again"}
+        await expect_failure_of("again")
+
+
 DETOURS = {
     "retry": lambda _, task: task.retry(args=["x"], countdown=0),
     "replacement": lambda s, task: task.replace(s.step("x")),

@@ -178,6 +178,8 @@ class ResultCache:
         self._waiters: dict[str, dict[Future[TaskMeta], Listener | None]] = {}
         self._pins: WeakValueDictionary[str, ResultPin] = WeakValueDictionary()
         self._uncommitted: WeakValueDictionary[str, OpenTransaction] = WeakValueDictionary()
+        self.reopened: WeakValueDictionary[str, ResultPin] = WeakValueDictionary()
+        """The pinned tasks whose failure a new run has replaced."""
         self._evicted_ids: OrderedDict[str, None] = OrderedDict()
         """The IDs of finished tasks whose results were evicted."""
         self._newest_evicted = -1
@@ -296,6 +298,8 @@ class ResultCache:
                     if old.is_ready:  # A new run replaces that end.
                         known.difference_update(old.history[-1:])
                         old.history = old.history[:-1]
+                        if meta.status != states.FAILURE and (pin := self._pins.get(meta.task_id)):
+                            self.reopened[meta.task_id] = pin
                     known.add(entry)
                     old.history.append(entry)
                 elif old.history[-1:] != [entry]:

@@ -67,6 +67,8 @@ class _Search:
     ids: set[str] = field(default_factory=set)
     is_open: bool = True
     absent: set[str] = field(default_factory=set)
+    unproven: set[str] = field(default_factory=set)
+    """The IDs that no queue shows, but that an unreadable body or a silent worker may hide."""
     ended: Future[None] = field(default_factory=Future)
 
 
@@ -140,16 +142,20 @@ class CallFinder:
         find = partial(_find_ignored, numbers={task_id: 0})
         return bool(self._transports.for_thread().run_operation(find))
 
-    def pauses(self, task_id: str, *, blocks: bool) -> Iterator[float]:
+    def pauses(
+        self, task_id: str, is_skipped: Callable[[], bool], *, blocks: bool
+    ) -> Iterator[float]:
         """After a wait's first pause, yield the further ones. End once nobody has the call."""
-        for pause_s in self._pauses_of_searches(task_id, blocks=blocks):
+        for pause_s in self._pauses_of_searches(task_id, is_skipped, blocks=blocks):
             rest_s = pause_s
             while rest_s > 0:
                 part_s = min(rest_s, self.ask_if_expired(task_id, blocks=blocks))
                 rest_s -= part_s
                 yield part_s
 
-    def _pauses_of_searches(self, task_id: str, *, blocks: bool) -> Iterator[float]:
+    def _pauses_of_searches(
+        self, task_id: str, is_skipped: Callable[[], bool], *, blocks: bool
+    ) -> Iterator[float]:
         pause_s = FIRST_PAUSE_S
         cache = self._results.cache
         newest = None
@@ -159,7 +165,7 @@ class CallFinder:
                 break
             pause_s *= 2
             yield pause_s / 2
-        is_absent = partial(self._is_absent, task_id, blocks=blocks)
+        is_absent = partial(self._is_absent, task_id, is_skipped, blocks=blocks)
         while True:
             # A row is deleted after its confirm, so the nodes have the last word.
             if (yield from is_absent()):
@@ -169,12 +175,15 @@ class CallFinder:
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
             yield pause_s
 
-    def _is_absent(self, task_id: str, *, blocks: bool) -> Generator[float, None, bool]:
+    def _is_absent(
+        self, task_id: str, is_skipped: Callable[[], bool], *, blocks: bool
+    ) -> Generator[float, None, bool]:
         if (search := self._join_search(task_id, blocks=blocks)) is None:
             return False
         while not search.ended.done():
             yield GATHER_S
-        return task_id in search.absent and not self._results.cache.is_expected(task_id)
+        is_absent = task_id in search.absent or (task_id in search.unproven and is_skipped())
+        return is_absent and not self._results.cache.is_expected(task_id)
 
     def _join_search(self, task_id: str, *, blocks: bool) -> _Search | None:
         transports = self._transports
@@ -214,6 +223,8 @@ class CallFinder:
         for id_, state in (await _ask(channel, sorted(filter(is_valid_key, search.ids)))).items():
             if state.presence == "absent":
                 absent.append(id_)
+            elif state.presence == "unproven":
+                search.unproven.add(id_)
             elif state.presence == "found":
                 self._results.cache.stop_expecting(id_)
         # A worker stores a state before it gives its call up, so this order misses neither.
@@ -287,11 +298,18 @@ class Wait:
     """One caller's wait for news of a call. Its methods raise `UnknownCall` if nobody has that.
 
     finder: None if the ID isn't that of a call, so that the nodes wouldn't know it.
+    is_skipped: returns whether the call is known to follow one that will never run.
     """
 
-    __slots__ = ("_finder", "_left_s", "_pauses", "_task_id")
+    __slots__ = ("_finder", "_is_skipped", "_left_s", "_pauses", "_task_id")
 
-    def __init__(self, finder: CallFinder | None = None, task_id: str = "") -> None:
+    def __init__(
+        self,
+        finder: CallFinder | None = None,
+        task_id: str = "",
+        is_skipped: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_skipped = is_skipped
         self._finder = finder
         self._task_id = task_id
         self._left_s = FIRST_PAUSE_S
@@ -329,7 +347,9 @@ class Wait:
 
     def _next_pause(self, *, blocks: bool) -> None:
         assert self._finder is not None
-        self._pauses = self._pauses or self._finder.pauses(self._task_id, blocks=blocks)
+        self._pauses = self._pauses or self._finder.pauses(
+            self._task_id, self._is_skipped, blocks=blocks
+        )
         self._left_s = next(self._pauses, 0)
         if not self._left_s:
             raise UnknownCall(

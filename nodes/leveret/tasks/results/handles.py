@@ -28,7 +28,7 @@ from leveret.tasks.exceptions import (
 )
 from leveret.tasks.protocol.deadlines import BrokerTimeout, Deadline
 from leveret.tasks.protocol.tagged import as_sent
-from leveret.tasks.results.joint_requests import BATCH_MAX, growing_batches
+from leveret.tasks.results.joint_requests import BATCH_MAX, cached_states_only, growing_batches
 from leveret.tasks.support.current import current_app
 from leveret.tasks.support.unused_keywords import check_unused
 
@@ -43,6 +43,7 @@ from .join_guard import (  # noqa: F401 - where Celery has it
 )
 from .output import End, Output, check_position, known_output, unstored_failure
 from .output_sources import CallOutput
+from .reruns import causes_to_await, unfinished_causes
 from .updates import Subscription, Update, Updates
 
 if TYPE_CHECKING:
@@ -124,6 +125,8 @@ class AsyncResult[T](ResultBase):
         meta = finishing_task_meta(self.id) or self.app._results.look_up(self.id, is_poll=True)
         if meta.is_unreadable:
             raise meta.result
+        if meta.status == states.FAILURE and unfinished_causes(self):
+            return TaskMeta(self.id)
         return meta
 
     def _get_task_meta(self) -> dict[str, Any]:
@@ -275,8 +278,12 @@ class AsyncResult[T](ResultBase):
         if self.app._results.has_stale_end(self.id):
             self.app._results.refresh_end(self.id)
         meta = self.app._results.cache.meta(self.id)
-        if on_message is not None or not meta.is_ready:
+        if on_message is not None or not meta.is_ready or unfinished_causes(self):
             deadline = self.app._transports.start_deadline(timeout)
+            for cause in causes_to_await(self):
+                deadline.outlast_outages(
+                    partial(cause._wait_blocking, deadline, interval, None, on_interval)
+                )
             wait = partial(self._wait_blocking, deadline, interval, on_message, on_interval)
             meta = deadline.outlast_outages(wait)
         value = self._value_or_raise(meta, propagate=propagate)
@@ -327,7 +334,13 @@ class AsyncResult[T](ResultBase):
 
     def _start_wait(self) -> Wait:
         # A workflow's handles also wait for its answers, and notice a missing run themselves.
-        return Wait(None if self._keeps_tags else self.app._results.finder, self.id)
+        finder = None if self._keeps_tags else self.app._results.finder
+        return Wait(finder, self.id, self._follows_revoked)
+
+    def _follows_revoked(self) -> bool:
+        ids = (id_ for step in self._with_parents() for id_ in step._stored_ids())
+        ends = filter(None, map(self.app._results.cache.end_of, ids))
+        return any(end.state == states.REVOKED and end.is_permanent for end in ends)
 
     def _describe_timeout(self, timeout: float | None) -> str:
         return (
@@ -342,6 +355,12 @@ class AsyncResult[T](ResultBase):
         if self.ignored:
             return cast("T", None)
         self._check_results_enabled()
+        if self.app._results.cache.reopened:
+            for cause in causes_to_await(self):
+                await cause._wait_for_end()
+        return await self._value_or_raise_async(await self._wait_for_end())
+
+    async def _wait_for_end(self) -> TaskMeta:
         if self.app._results.has_stale_end(self.id):
             await self.app._results.refresh_end_async(self.id)
         replies = self.app._results.cache
@@ -350,15 +369,13 @@ class AsyncResult[T](ResultBase):
         try:
             if not future.done() and not self.app._results.is_pushed(self.id):
                 if (own_meta := finishing_task_meta(self.id)) is not None:
-                    return self._value_or_raise(own_meta, propagate=True)
+                    return own_meta
                 stop_watching = self.app._results.watch(self.id)
-            meta = await self._start_wait().result_async(future)
+            return await self._start_wait().result_async(future)
         finally:
             replies.cancel_wait(self.id, future)
             if stop_watching is not None:
                 stop_watching()
-        # A success may arrive before its parents' states, and reading those would block the loop.
-        return self._value_or_raise(meta, propagate=meta.status != states.SUCCESS)
 
     def follow(self, timeout: float | None = None) -> Updates:
         """Return the task's current state and each later one, for `for` or `async for`.
@@ -405,7 +422,7 @@ class AsyncResult[T](ResultBase):
             return known_output(batches, end, app.conf, after)
         self._check_results_enabled()
         return Output(
-            CallOutput(app, self.id, after, self._output_end),
+            CallOutput(app, self.id, after, self._output_end, self._start_wait()),
             app.conf,
             timeout,
             f"task {self.id}",
@@ -415,7 +432,10 @@ class AsyncResult[T](ResultBase):
     def _output_end(self, failure: TaskMeta | None) -> End:
         if failure is None:
             return End()
-        return End(partial(self._value_or_raise, failure, propagate=True))
+        return End(
+            partial(self._value_or_raise, failure, propagate=True),
+            partial(self._value_or_raise_async, failure),
+        )
 
     def _to_update(self, meta: TaskMeta) -> Update:
         return Update(meta.status, self._decode(meta))
@@ -446,6 +466,20 @@ class AsyncResult[T](ResultBase):
                 value.add_note(f"\nin the worker:\n{meta.traceback}")
             raise value
         return cast("T", value)
+
+    async def _value_or_raise_async(self, meta: TaskMeta) -> T:
+        """Like `_value_or_raise`, but look for a failure's cause without blocking the loop."""
+        if meta.status == states.SUCCESS or self.parent is None:
+            return self._value_or_raise(meta, propagate=meta.status != states.SUCCESS)
+        results = self.app._results
+        with self._one_refresh():
+            for step in self.parent._with_parents():
+                await results.load_states_async(step._own_ids())
+                is_task = isinstance(step, AsyncResult)
+                if is_task and results.cache.status(step.id) not in states.PROPAGATE_STATES:
+                    break
+        with cached_states_only():
+            return self._value_or_raise(meta, propagate=True)
 
     def maybe_throw(
         self,

@@ -24,6 +24,7 @@ _polled: Final[ContextVar[dict[tuple[object, str], StoredMessages] | None]] = Co
 _to_delete: Final[ContextVar[dict[object, list[str]] | None]] = ContextVar(
     "leveret_to_delete", default=None
 )
+_is_cached_only: Final = ContextVar("leveret_is_cached_only", default=False)
 
 
 def growing_batches[T](members: Sequence[T], first_size: int = 1) -> Iterator[Sequence[T]]:
@@ -72,6 +73,21 @@ def take_polled(store: object, task_id: str) -> StoredMessages | None:
     if stored is not None and stored.has_end(task_id):
         answers.pop((store, task_id), None)
     return stored
+
+
+@contextmanager
+def cached_states_only() -> Generator[None]:
+    """Let no result make a request in this block, because the caller has loaded their states."""
+    token = _is_cached_only.set(True)
+    try:
+        yield
+    finally:
+        _is_cached_only.reset(token)
+
+
+def may_poll() -> bool:
+    """Return False inside `cached_states_only`."""
+    return not _is_cached_only.get()
 
 
 @contextmanager

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 from weakref import finalize
 
@@ -39,6 +40,8 @@ class End:
 
     raise_failure: Callable[[], object] = lambda: None
     """Raises what `get` would, if anything."""
+    raise_failure_async: Callable[[], Awaitable[object]] | None = None
+    """The same for event loops, if that needs requests."""
 
 
 class Output:
@@ -58,6 +61,8 @@ class Output:
         alarm_note: Callable[[], str] = str,
     ) -> None:
         self._conf = conf
+        self._end: End | None = None
+        """An end whose failure a cancelled `anext` hasn't raised yet."""
         self._follower = Follower(source, _is_end, timeout, f"the output of {name}", alarm_note)
         finalize(self, self._follower.stop_soon).atexit = False
 
@@ -75,7 +80,15 @@ class Output:
 
     async def __anext__(self) -> OutputEntry:
         try:
-            return self._to_entry(await self._follower.next_async(), StopAsyncIteration)
+            placed = self._end or await self._follower.next_async()
+            if isinstance(placed, End) and placed.raise_failure_async is not None:
+                self._end = placed
+                try:
+                    await placed.raise_failure_async()
+                except Exception as error:  # noqa: BLE001 - `_to_entry` raises it
+                    placed = End(partial(_raise, error))
+                self._end = None
+            return self._to_entry(placed, StopAsyncIteration)
         finally:
             del self
 
@@ -90,6 +103,10 @@ class Output:
         if entry is None:
             return OutputEntry(position, is_new_attempt=True, step=step)
         return OutputEntry(position, decode_value(self._conf, entry), step=step)
+
+
+def _raise(error: Exception) -> None:
+    raise error
 
 
 def _is_end(placed: Placed | End) -> bool:

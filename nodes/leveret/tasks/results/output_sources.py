@@ -225,11 +225,16 @@ class CallOutput(RecordSource):
     """
 
     def __init__(
-        self, app: Endpoint, task_id: str, after: int, to_end: Callable[[TaskMeta | None], End]
+        self,
+        app: Endpoint,
+        task_id: str,
+        after: int,
+        to_end: Callable[[TaskMeta | None], End],
+        wait: Wait,
     ) -> None:
         super().__init__(app, task_id, after)
         self._to_end = to_end
-        self._wait = Wait(app._results.finder, task_id)
+        self._wait = wait
         # An outbox may hold a later call with this ID, which the broker doesn't know yet.
         self._call_number = app._results.cache.meta(task_id).call_number
         self._call_offset = 0

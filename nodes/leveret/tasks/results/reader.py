@@ -18,6 +18,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
+from itertools import batched
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
@@ -48,9 +49,11 @@ from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol.deadlines import Deadline
 from leveret.tasks.results.joint_requests import (
+    BATCH_MAX,
     defer_deletion,
     joint_deletion,
     joint_poll,
+    may_poll,
     take_polled,
 )
 from leveret.tasks.support.async_bridge import await_future, run_in_thread, submit_to
@@ -308,6 +311,8 @@ class Results:
         """
         task_id = id_text(task_id)
         self.cache.check_sent(task_id)
+        if not may_poll():
+            return self.cache.meta(task_id)
         if self.finder.expiries:
             self.finder.ask_if_expired(task_id, blocks=not self._transports.is_in_opened_loop)
         may_have_row = self.tables and not self.cache.has_final_state(task_id)
@@ -336,7 +341,7 @@ class Results:
     def joint_poll(self, task_ids: Iterable[str]) -> AbstractContextManager[None]:
         """Return a block in which the polls of these tasks share one request. It must not wait."""
         ids = self._unknown(task_ids)
-        if not ids or self.reply_to() != RESULT_STREAM:
+        if not ids or not may_poll() or self.reply_to() != RESULT_STREAM:
             return nullcontext()
         return joint_poll(self, ids, self._poll_with_late)
 
@@ -361,12 +366,23 @@ class Results:
 
     async def load_ends_async(self, task_ids: Iterable[str]) -> None:
         """Like `load_ends`, for trio and asyncio."""
-        if not (ids := self._unknown(task_ids)) or self.tables:
-            return
+        if (ids := self._unknown(task_ids)) and not self.tables:
+            await self._read_ends_async(ids)
+
+    async def load_states_async(self, task_ids: Iterable[str]) -> None:
+        """Bring the cache up to date on how these tasks have ended, unless the broker is away."""
+        for ids in batched(dict.fromkeys(task_ids), BATCH_MAX, strict=False):
+            for task_id in filter(self.has_stale_end, ids):
+                await self.refresh_end_async(task_id)
+            unknown = list(filter(self._may_be_stored, ids))
+            if unknown and not self._transports.is_reconnecting:
+                await self._read_ends_async(unknown)
+
+    async def _read_ends_async(self, task_ids: list[str]) -> None:
         with suppress(OperationalError):  # a watch outlasts an outage
             await self.prepare_reply_to()
             if self.reply_to() == RESULT_STREAM:
-                read = partial(read_stored, keys=ids)
+                read = partial(read_stored, keys=task_ids)
                 self._take_ends(await self._transports.for_loop().run_check_async(read))
 
     def _unknown(self, task_ids: Iterable[str]) -> list[str]:

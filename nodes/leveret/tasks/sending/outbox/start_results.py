@@ -82,7 +82,7 @@ class StartResult(AsyncResult[Any]):
             else:
                 await self._check_async(has_ended=True)  # another start may have taken the ID
         if self._refusal is not None:
-            return self._value_or_raise(self._refusal, propagate=True)
+            return await self._value_or_raise_async(self._refusal)
         return value
 
     def _check(self, *, has_ended: bool) -> None:
