@@ -6,6 +6,7 @@ from unittest.mock import PropertyMock, patch
 import pytest
 import trio
 
+from leveret.broker.queues.leader import stream_leader
 from leveret.broker.queues.logs.shard import Shard
 from leveret.client import Properties, connect
 from leveret.extensions.resumption import GRACE_S
@@ -623,8 +624,9 @@ async def store_briefly(channel, id_) -> None:
 
 @pytest.mark.parametrize("has_older", [False, True])
 async def test_a_rejected_call_whose_result_may_have_expired_gets_no_state(
-    leveret_drops, has_older
+    leveret_drops, monkeypatch, has_older
 ):
+    monkeypatch.setattr(stream_leader, "SPARE_ARRIVALS_MAX", -10)
     leveret_drops.expect("rejected", "farm", count=2)
     async with farm() as (here, channel):
         if has_older:
@@ -634,6 +636,10 @@ async def test_a_rejected_call_whose_result_may_have_expired_gets_no_state(
         await send(channel, "has run", ignore_result=False)
         await store_briefly(channel, "has run")
         assert not await read_states(here.parts[1], "/", ["has run"])
+        if has_older:  # The stream now forgets when the expired record has arrived.
+            report = state_message(TaskMeta("new", "SUCCESS"), RESULT_STREAM, "new", "json")
+            await channel.publish(report.body, RESULT_STREAM, properties=report.properties)
+            await trio.sleep(10)
         await send(channel, "later", ignore_result=False)
         for _ in range(2):
             await (await channel.get("farm")).reject(requeue=False)

@@ -179,10 +179,8 @@ class FindIntactSince(LeaderAction[list[int]]):
                 return True
             if (first := state.arrivals.first_since(leader.dates.timestamp_at(time_ms))) is None:
                 return True
-            if first == state.arrivals.first_since(
-                0
-            ):  # Earlier times have left with their messages.
-                first = 1
+            # The times of removed messages are forgotten, so a gap just before it may be new, too.
+            first = max(first - 1, 1)
             return state.live_count_from(first) == state.next_sequence - first
 
         self.reply(list(self._times_ms[bisect_left(self._times_ms, True, key=is_intact) :]))
