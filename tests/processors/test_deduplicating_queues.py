@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import trio
 
 from tests.support.processors import publish
 
@@ -34,23 +35,6 @@ async def test_all_parts_are_stored_even_if_they_are_split_again(header: str) ->
         assert [b"1", b"1", b"1", b"2"] == await bodies(here, "out", 4)
 
 
-@pytest.mark.parametrize(("header", "expected"), [("item", b"12"), ("order", b"112")])
-async def test_only_a_key_that_a_transform_sets_is_a_parts_own(
-    header: str, expected: bytes, leveret_drops
-) -> None:
-    if header == "item":
-        leveret_drops.expect("duplicate", "out")
-    async with lab(queues=("in", "parts")) as here:
-        await declare(here, "out", **{KEY: header, "x-cache-ttl": 60_000})
-        await here.set("s", type="split", src_queue="in", dest_queue="parts")
-        await here.set(
-            "t", type="transform", src_queue="parts", dest_queue="out", headers="{item: body}"
-        )
-        await publish(here, b"[1,1,2]", headers={"order": "k", "x-own-headers": ["order"]})
-
-        assert expected == b"".join(await bodies(here, "out", len(expected)))
-
-
 async def test_a_part_that_a_client_repeats_is_a_duplicate(leveret_drops) -> None:
     leveret_drops.expect("duplicate", "in")
     async with lab() as here:
@@ -64,7 +48,7 @@ async def test_combined_messages_with_the_same_first_key_are_stored() -> None:
     async with lab(queues=("in",)) as here:
         await declare(here, "out", **{"x-cache-ttl": 60_000})
         await here.set("a", type="aggregate", src_queue="in", dest_queue="out", by="`1`", count=2)
-        await publish(here, b"1", b"2", b"3", b"4", headers={KEY: "k", "x-own-headers": [KEY]})
+        await publish(here, b"1", b"2", b"3", b"4", headers={KEY: "k"})
 
         assert [b"[1,2]", b"[3,4]"] == await bodies(here, "out", 2)
 
@@ -91,14 +75,30 @@ async def test_a_result_that_returns_to_the_source_is_no_duplicate_of_its_input(
         assert [b"[1]"] == await bodies(here, "out", 1)
 
 
-async def test_each_processor_has_its_own_keys(leveret_drops) -> None:
-    leveret_drops.expect("duplicate", "out")
+@pytest.mark.parametrize("way", ["processor", "dead letter"])
+async def test_two_results_of_one_message_are_stored_after_a_common_step(way: str) -> None:
     async with lab(queues=("a", "b")) as here:
         await declare(here, "out", **{"x-cache-ttl": 60_000})
-        for name in "a", "b":
-            await here.set(name, type="transform", src_queue=name, dest_queue="out")
         async with here.client.channel() as channel:
-            for queue in "a", "a", "b":
-                await channel.publish(b"", queue, headers={KEY: "k"})
+            to_out = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "out"}
+            arguments = {} if way == "processor" else {**to_out, "x-message-ttl": 0}
+            await channel.declare_queue("both", durable=True, arguments=arguments)
+            if way == "processor":
+                await here.set("last", type="transform", src_queue="both", dest_queue="out")
+            for name, body in ("a", "`1`"), ("b", "`2`"):
+                await here.set(name, type="transform", src_queue=name, dest_queue="both", body=body)
+                await channel.publish(b"0", name, headers={KEY: "k"})
 
-        await here.take("out", 2)
+        assert [b"1", b"2"] == sorted(await bodies(here, "out", 2))
+
+
+async def test_a_result_keeps_no_publish_out() -> None:
+    async with lab(queues=("in",)) as here:
+        await declare(here, "out")
+        await here.set("t", type="transform", src_queue="in", dest_queue="out")
+        await publish(here, b"1", headers={KEY: "k"})
+        await trio.sleep(1)
+        async with here.client.channel() as channel:
+            await channel.publish(b"2", "out", headers={KEY: "k"})
+
+        assert [b"1", b"2"] == await bodies(here, "out", 2)

@@ -24,7 +24,6 @@ from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.replicated.labels import LabelMaker, Span, add_span, span_index
 from leveret.extensions.parts import (
-    OWN_HEADERS_HEADER,
     PART_COUNT_HEADER,
     PART_NUMBER_HEADER,
     PART_OF_HEADER,
@@ -444,7 +443,7 @@ class AggregateActor(ProcessorActor):
         definition = self._definition
         properties = parts[0].properties.copy()
         headers = dict(properties.headers or {})
-        for name in (PART_NUMBER_HEADER, PART_COUNT_HEADER, PART_OF_HEADER, OWN_HEADERS_HEADER):
+        for name in (PART_NUMBER_HEADER, PART_COUNT_HEADER, PART_OF_HEADER):
             headers.pop(name, None)
         headers[PARTS_HEADER] = Long(len(parts))
         if group.incomplete_reason:

@@ -357,7 +357,6 @@ class ProcessorActor(InProcessChannel):
             self._postpone_batch(output)
             return
         for run in output.take_unsent():
-            is_failure = not run.exchange and run.routing_key == self.context.failed_queue
             self.publish_as_node(
                 run.exchange,
                 run.routing_key,
@@ -365,7 +364,6 @@ class ProcessorActor(InProcessChannel):
                 partial(self._on_published, output, run),
                 sequence=run.sequence,
                 is_forwarded=True,
-                is_repeat=is_failure,
                 is_traced=self._trace_recorder.should_record_output(
                     self.context.source_uid, run.records[0]
                 ),

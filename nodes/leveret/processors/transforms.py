@@ -13,11 +13,9 @@ from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.fields import Long, encode_shortstr, encode_value
 from leveret.amqp.properties import Properties
 from leveret.extensions.parts import (
-    OWN_HEADERS_HEADER,
     PART_COUNT_HEADER,
     PART_NUMBER_HEADER,
     PART_OF_HEADER,
-    PARTS_HEADER,
 )
 
 from .definition import SplitDefinition, TransformDefinition
@@ -87,10 +85,6 @@ class Transformer:
                     "with the new headers"
                 )
             table = {**(properties.headers or {}), **changes}
-            if table.get(PART_OF_HEADER) is not None or table.get(PARTS_HEADER) is not None:
-                own = table.get(OWN_HEADERS_HEADER)
-                earlier = own if isinstance(own, list) else []
-                table[OWN_HEADERS_HEADER] = sorted({*map(str, earlier), *changes})
             properties.headers = {name: one for name, one in table.items() if one is not None}
         return [self._destination.build_message(input_message, properties, body)]
 
@@ -121,7 +115,6 @@ class Splitter:
             )
         headers = dict(properties.headers or {})
         headers.pop(PART_NUMBER_HEADER, None)
-        headers.pop(OWN_HEADERS_HEADER, None)
         properties.headers = {
             **headers,
             PART_OF_HEADER: input_message.id,

@@ -256,6 +256,28 @@ async def test_a_return_that_drops_nothing_keeps_the_key(limit: Any) -> None:
                 assert await drain(channel) == "a"
 
 
+@pytest.mark.parametrize(
+    ("limit", "expected"),
+    [({"x-delivery-limit": 0}, "b c a"), ({"x-max-length": 2}, "c a"), ({}, "a b c")],
+)
+async def test_a_return_that_drops_frees_the_key_on_a_node_without_a_replica(
+    limit: Any, expected: str
+) -> None:
+    async with cluster(2) as nodes, connect(nodes.urls[0]) as home, home.channel() as declaring:
+        await declaring.declare_queue("q", durable=False, arguments=ON | limit)
+        async with connect(nodes.urls[1]) as client, client.channel() as channel:
+            await send(channel, "a")
+            async with client.channel(transactional=True) as atomic:
+                message = await atomic.get("q")
+                await send(channel, *"bc")
+                async with atomic.transaction():
+                    await message.reject(requeue=True)
+                    await send(atomic, "a")
+            await trio.sleep(1)
+
+            assert expected == await drain(channel)
+
+
 def test_ended_messages_are_forgotten_only_after_their_removal() -> None:
     machine = ShardMachine()
     machine.apply(1, 0, bytes(commands.enqueue(1, [b"message"] * 5_000)), 0)

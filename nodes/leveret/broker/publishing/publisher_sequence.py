@@ -33,10 +33,6 @@ class PublisherSequence(NamedTuple):
     """The last sequence number used before this channel. The channel's messages continue from
     it."""
 
-    def is_processor_of(self, uid: int) -> bool:
-        """Return whether the publisher is a processor that consumes from this queue."""
-        return self.publisher.split(" ")[:3:2] == [PROCESSOR_PREFIX, str(uid)]
-
 
 def parse_publisher_sequence(out_of_band: str) -> PublisherSequence | None:
     """Parse the `out_of_band` field. Return None if it doesn't name a publisher.

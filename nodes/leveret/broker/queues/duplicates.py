@@ -15,12 +15,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Timestamp, decode_value
 from leveret.broker.publishing.publisher_sequence import PROCESSOR_PREFIX
 from leveret.broker.routing.delays import DURATION_MAX_MS
-from leveret.extensions.parts import (
-    OWN_HEADERS_HEADER,
-    PART_NUMBER_HEADER,
-    PART_OF_HEADER,
-    PARTS_HEADER,
-)
+from leveret.extensions.parts import PART_NUMBER_HEADER, PART_OF_HEADER, PARTS_HEADER
 
 from .dead_letters import DeadLetterCopy
 from .replicated.incoming import exceeds
@@ -39,31 +34,29 @@ DIGEST_BYTES: Final = 16
 _TTL_HEADER: Final = b"x-cache-ttl"
 
 
-def read_keys(
-    batches: Iterable[PublishBatch], uid: int, features: QueueFeatures
-) -> list[MessageKey | None]:
-    """Return the key of each message that arrives at queue `uid`, or None if it has none."""
-    keys = []
+def read_keys(batches: Iterable[PublishBatch], features: QueueFeatures) -> list[MessageKey | None]:
+    """Return the key of each message that arrives at a queue, or None if it has none.
+
+    Only a publisher can repeat itself. Different messages that the broker makes from one message
+    all inherit its header, so none of them may be dropped for it.
+    """
+    keys: list[MessageKey | None] = []
     for batch in batches:
-        numbering = batch.publisher_sequence
-        is_repeat = batch.is_repeat or (numbering is not None and numbering.is_processor_of(uid))
-        is_returning = isinstance(batch, DeadLetterCopy) and batch.is_returning_to(uid)
-        # Several processors may each make a result from one message, and inherit its key.
-        sender = batch.sender.connection
-        scope = sender.encode(errors="replace") if sender.startswith(PROCESSOR_PREFIX) else b""
+        if batch.sender.connection.startswith(PROCESSOR_PREFIX):
+            keys += [None] * len(batch.records)
+            continue
+        is_dead_letter = isinstance(batch, DeadLetterCopy) and not batch.dead_letter.is_due
         for record in batch.records:
             try:
-                key = _read_key(Record(record).header, features, scope, is_repeat=is_repeat)
+                key = _read_key(Record(record).header, features, is_repeat=batch.is_repeat)
             except AmqpError:
                 key = None  # a malformed table has no key
             # A dead letter's key has ended, so its time starts again.
-            keys.append(key._replace(is_repeat=True) if key and is_returning else key)
+            keys.append(key._replace(is_repeat=True) if key and is_dead_letter else key)
     return keys
 
 
-def _read_key(
-    header: bytes, features: QueueFeatures, scope: bytes, *, is_repeat: bool
-) -> MessageKey | None:
+def _read_key(header: bytes, features: QueueFeatures, *, is_repeat: bool) -> MessageKey | None:
     settings = features.deduplication
     assert settings is not None
     encoded = find_header(header, settings.header)
@@ -72,7 +65,7 @@ def _read_key(
         return None
     if isinstance(value, int) and not isinstance(value, bool | Timestamp):
         encoded = b"#%d" % value  # Clients choose different integer types.
-    if b"x-part" in header and not _is_own_header(header, settings.header):
+    if b"x-part" in header:
         # The value may be inherited, and then it names another message than this one.
         if find_header(header, PARTS_HEADER.encode()):
             return None
@@ -85,15 +78,8 @@ def _read_key(
     )
     if is_repeat and ttl_ms is not None:
         return None  # The key's time runs from the first message.
-    digest = blake2b(scope + encoded, digest_size=DIGEST_BYTES).digest()
+    digest = blake2b(encoded, digest_size=DIGEST_BYTES).digest()
     return MessageKey(digest, ttl_ms, is_repeat)
-
-
-def _is_own_header(header: bytes, name: bytes) -> bool:
-    """Return whether a transform has set a header after the message was split or combined."""
-    encoded = find_header(header, OWN_HEADERS_HEADER.encode())
-    names = decode_value(encoded) if encoded else None
-    return isinstance(names, list) and name.decode("utf-8", "surrogateescape") in names
 
 
 def _read_count(header: bytes, name: bytes) -> int | None:
@@ -108,16 +94,21 @@ def _read_count(header: bytes, name: bytes) -> int | None:
 
 
 def dropped_on_return(
-    returning: EndKeysAtLimit, state: QueueState, features: QueueFeatures, *, lag: int
+    returning: EndKeysAtLimit, state: QueueState | None, features: QueueFeatures, *, lag: int
 ) -> list[int]:
     """Return the returning messages that a limit may drop.
 
+    state: None if this node has no replica of the queue.
     lag: how many returns of a message `state` may have missed.
     """
     failures_max = _or_infinite(features.delivery_limit)
     if features.is_quorum and not returning.is_failure:
         failures_max = math.inf
     returns_max = _or_infinite(features.acquired_limit)
+    may_overflow = features.drops_head and not returning.has_taker
+    if state is None:
+        has_limit = may_overflow or min(failures_max, returns_max) < math.inf
+        return list(returning.sequences) if has_limit else []
     dropped: list[int] = []
     ready: list[int] = []
     for one in sorted(returning.sequences):
@@ -126,7 +117,7 @@ def dropped_on_return(
             or state.requeue_counts.get(one, 0) + lag >= returns_max
         )
         (dropped if is_last else ready).append(one)
-    if returning.has_taker or not features.drops_head:
+    if not may_overflow:
         return dropped
     # They return to the head, so they are the first to overflow.
     sizes = [state.attribute("body", one) for one in ready]

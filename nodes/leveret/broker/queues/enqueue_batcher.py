@@ -355,7 +355,7 @@ class EnqueueBatcher:
         """Return the messages' deduplication keys, or [] if none of them has one that counts."""
         if self._context.cluster_format() < Format.DEDUPLICATION_KEYS:
             return []  # The previous release has stored this queue's arguments, and ignores them.
-        keys = read_keys(batches, self._uid, self.features)
+        keys = read_keys(batches, self.features)
         return keys if any(keys) else []
 
     def _encode_unique(

@@ -369,9 +369,9 @@ class QueueActor(Actor[QueueMessage]):
             case EndKeys(sequences, are_dropped):
                 self._end_keys(sequences, are_dropped=are_dropped)
             case EndKeysAtLimit():
-                if (state := self._log.queue_state(self.uid)) is not None:
-                    lag = 0 if self._log.is_leader else 1
-                    dropped = dropped_on_return(message, state, self._features, lag=lag)
+                state = self._log.queue_state(self.uid)
+                lag = 0 if self._log.is_leader else 1
+                if dropped := dropped_on_return(message, state, self._features, lag=lag):
                     self._end_keys(dropped, are_dropped=True)
             case protocol.SessionReported():
                 if not self._is_released:
