@@ -363,3 +363,14 @@ async def test_protocol_violation_closes_only_its_own_connection(
     await other.subscribe(SubscriptionRequest("a", 0))
     await other.say(Publish("a", b"alive"))
     assert Publish("a", b"alive") == await other.hear()
+
+
+async def test_a_session_is_stored_although_the_default_queue_type_is_stream(
+    autojump_clock: MockClock,
+) -> None:
+    async with cluster(1, settings=SETTINGS | {"node.default_queue_type": "stream"}) as nodes:
+        client, _ = await join(nodes, 1, "c", clean=False)
+        assert [1] == await client.subscribe(SubscriptionRequest("a", 1))
+        await client.say(Publish("a", b"kept"))
+
+        assert Publish("a", b"kept") == await client.hear()

@@ -63,6 +63,7 @@ from .messages import (
     EventsReceived,
     LoginExpired,
     OutputReleased,
+    PermissionsChanged,
     SendHeartbeat,
     Shutdown,
     TaskCrashed,
@@ -327,6 +328,8 @@ class ConnectionActor[C: Channel](Actor[object]):
                 self._fail(errors.connection_forced(message.reason))
             case LoginExpired():
                 self.on_login_expired()
+            case PermissionsChanged():
+                self.on_permissions_changed()
             case DescribeConnection():
                 message.reply_with(
                     self._channels.values(),
@@ -579,6 +582,10 @@ class ConnectionActor[C: Channel](Actor[object]):
     def on_login_renewed(self) -> None:
         """Apply the new token's permissions to the routes and consumers that are in use."""
         self._forget_routes()
+        self.on_permissions_changed()
+
+    def on_permissions_changed(self) -> None:
+        """Close the channels that consume from a queue which the user may no longer read."""
         queue_by_uid = self.services.catalog.model.queue_by_uid
         for channel in list(self._channels.values()):
             for entry in channel.consumers.values():
@@ -586,7 +593,7 @@ class ConnectionActor[C: Channel](Actor[object]):
                 if queue is None:
                     continue
                 if self._is_running and self.permissions.is_revoked(queue.name, "read"):
-                    text = f"the new secret gives no read access to queue '{queue.name}'"
+                    text = f"user '{self.user}' now has no read access to queue '{queue.name}'"
                     self.on_channel_error(channel.number, errors.access_refused(text))
                     break
 

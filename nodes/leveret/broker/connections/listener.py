@@ -20,8 +20,8 @@ from leveret.broker.clients.services import BrokerServices
 from leveret.broker.clients.session import Session
 from leveret.broker.drain import drain_node
 from leveret.broker.publishing.budget import InFlightBudget
-from leveret.catalog.commands import Deleted, Event, Restored
-from leveret.catalog.model import User, VirtualHost
+from leveret.catalog.commands import Changed, Created, Deleted, Event, Restored
+from leveret.catalog.model import Permission, TopicPermission, User, VirtualHost
 from leveret.transport import SocketFactory
 
 from .accept_loop import accept_connections
@@ -31,7 +31,7 @@ from .codec import Codec
 from .connection_limiter import ConnectionLimiter
 from .deadlines import fail_after_listening
 from .login import HandshakeFailed, LoginBase
-from .messages import Blocked, CloseTimeout
+from .messages import Blocked, CloseTimeout, PermissionsChanged
 from .peer_info import PeerInfo, publish_closed_event
 from .pending_logins import PendingLogin, PortLogins
 from .protocol_handler import ProtocolHandler
@@ -256,9 +256,14 @@ class Listener:
             await client.ref.wait_stopped()
 
     def on_catalog_changed(self, event: Event) -> None:
-        """Close the connections whose user or virtual host has been deleted."""
+        """Apply a change of users, permissions or virtual hosts to the open connections."""
         match event:
-            case Deleted(User(name=name)):
+            case (
+                Changed(Permission(user=name) | TopicPermission(user=name))
+                | Deleted(Permission(user=name))
+                | Created(TopicPermission(user=name))
+                | Deleted(User(name=name))
+            ):
                 clients = self.index.find("user", name)
             case Deleted(VirtualHost(name=name)):
                 clients = self.index.find("vhost", name)
@@ -268,6 +273,9 @@ class Listener:
                 return
         for client in clients:
             self._close_if_user_or_vhost_deleted(client)
+            current_fair_queue().call_step(
+                client.flow.account, partial(tell, client.ref, PermissionsChanged())
+            )
 
     def _close_if_user_or_vhost_deleted(self, client: ConnectedClient) -> None:
         model = self._services.catalog.model

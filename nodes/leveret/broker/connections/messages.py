@@ -42,6 +42,10 @@ class LoginExpired:
     """An actor message saying that the client's token has expired, so the connection must close."""
 
 
+class PermissionsChanged:
+    """An actor message saying that the client's user may have lost a permission."""
+
+
 class SendHeartbeat:
     """An actor message that asks a connection to send a heartbeat to its client."""
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -22,6 +23,7 @@ from leveret.broker.access import AccessRight
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.operations import bindings, consumers, names, queues, requests
 from leveret.broker.channels.state import ChannelState
+from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.clients.services import BrokerServices
 from leveret.broker.clients.session import Session
 from leveret.broker.connections.one_channel import ConnectionEnded
@@ -31,6 +33,7 @@ from leveret.broker.queues.expiry_override import (
     expiry_binding,
     is_expiry_binding,
 )
+from leveret.broker.stream_arguments import STREAM
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import Bind, DeleteQueue, Unbind
 from leveret.catalog.model import Queue
@@ -190,6 +193,17 @@ class MqttSession:
                     if subscription.filter.group:
                         await self._set_up_subscription(topic_filter, subscription)
         return is_session_present
+
+    def check_subscriptions(self) -> None:
+        """Raise a 403 error if the user may no longer read the topic of a subscription."""
+        exchange = self._services.catalog.model.exchange(self._vhost, self._exchange)
+        if exchange is None or not self.subscriptions:
+            return
+        permissions = self._get_channel().connection.permissions
+        with suppress(PermissionPending):  # Only a known refusal ends a subscription.
+            permissions.check_resource("exchange", exchange.name, "read")
+            for subscription in self.subscriptions.values():
+                permissions.check_topic(exchange, subscription.filter.binding_key, "read")
 
     async def store(self) -> None:
         """Create and consume the persistent session's queue, unless that is done."""
@@ -567,6 +581,10 @@ class MqttSession:
         if not is_transient:
             expiry_s = max(self.expiry_s, SHARED_EXPIRY_MIN_S if is_shared else 1)
             arguments["x-expires"] = expiry_s * 1000
+            vhost = self._services.catalog.model.vhost(self._vhost)
+            default_type = vhost.default_queue_type if vhost else ""
+            if (default_type or self._services.default_queue_type) == STREAM:
+                arguments["x-queue-type"] = "classic"  # A stream can't keep a session.
         try:
             await queues.declare_queue(
                 self._get_channel(),
