@@ -21,7 +21,7 @@ NOT_AUTHORIZED = 0x87
 async def test_only_the_channel_of_a_forbidden_consumer_is_closed(method: str) -> None:
     async with managed() as here, connect(here.cluster.url) as client, client.channel() as other:
         await other.declare_queue("secret")
-        with pytest.raises(ClientError, match="403 .* queue 'secret'"):  # noqa: PT012
+        with pytest.raises(ClientError, match=r"403 .* queue 'secret'"):
             async with client.channel() as channel, channel.consume("secret") as messages:
                 await here.api.call("PUT", PERMISSIONS, ALL | {"read": "secret"})
                 await other.publish(b"allowed", "secret")
