@@ -65,9 +65,9 @@ def test_every_command_has_an_effect_that_survives_a_snapshot() -> None:
 def test_forgotten_arrival_times_stay_forgotten_after_a_snapshot() -> None:
     """A generated history takes less than a second, so it has no time to forget."""
     additions = [
-        commands.EnqueueStream(1, commands.pack_sizes([1]), [""], [0, 0, 1]) for _ in range(5)
+        commands.EnqueueStream(1, commands.pack_sizes([1]), [""], [0, 0, 1]) for _ in range(4)
     ]
-    removal = commands.RemoveKeyed(1, [(7, [2, 3, 5])])
+    removal = commands.RemoveKeyed(1, [(7, [2, 4])])
     original = ShardMachine()
     for index, command in enumerate([*additions, removal, commands.ForgetArrivals(1, 0, 9)], 1):
         original.apply(index, 1000 * index, command.encode() + b"m", 0)
@@ -75,7 +75,7 @@ def test_forgotten_arrival_times_stay_forgotten_after_a_snapshot() -> None:
     restored.restore(original.snapshot())
 
     arrivals = restored.queues[1].arrivals
-    assert [1, 3, 3, 4, 5] == [arrivals.first_since(1000 * second) for second in range(1, 6)]
+    assert [1, 3, 3, 4] == [arrivals.first_since(1000 * second) for second in (1, 2, 3, 4)]
 
 
 def test_every_class_with_an_op_code_is_declared() -> None:

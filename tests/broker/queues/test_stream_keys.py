@@ -137,7 +137,7 @@ async def test_an_old_key_does_not_keep_the_arrival_time_of_each_later_second(
             await trio.sleep(1)
 
         arrivals = (await stored(leaders)).arrivals
-        assert arrivals.row_count <= 16
+        assert arrivals.row_count <= 12
         assert times_ms == {one: arrivals.latest_arrival_time_ms(one) for one in times_ms}
         assert 31 == arrivals.first_since(times_ms[31] - 1)
         assert ["k0=", "k30=", "hot="] == await read(channel)

@@ -668,7 +668,7 @@ class StreamLeader(Leader):
         """
         count = 0 if state.arrivals is None else state.arrivals.row_count
         if (
-            count <= 3 * state.live_count + SPARE_ARRIVALS_MAX
+            count <= 2 * state.live_count + SPARE_ARRIVALS_MAX
             or count == self._swept_arrivals_count
             or self.cluster_format < Format.SPARSE_ARRIVALS
         ):

@@ -70,18 +70,16 @@ class ArrivalTimes:
             del self._first_sequences[:rows], self._seconds[:rows]
 
     def forget_empty(self, start: int, stop: int, next_message: Callable[[int], int]) -> None:
-        """Drop those rows from `start` to `stop` that have no message left.
-
-        The last of several such rows stays, to show until when removed messages have arrived.
+        """Drop the rows from `start` to `stop` that have no message left, but never the last row.
 
         next_message: returns the first message that remains from a sequence number on.
         """
         firsts = self._first_sequences
         start = max(start, 0)
-        stop = max(start, min(stop, len(firsts) - 2))
-        are_kept = [next_message(firsts[row]) < firsts[row + 2] for row in range(start, stop)]
+        stop = max(start, min(stop, len(firsts) - 1))
+        are_used = [next_message(firsts[row]) < firsts[row + 1] for row in range(start, stop)]
         for column in firsts, self._seconds:
-            column[start:stop] = array("Q", compress(column[start:stop], are_kept))
+            column[start:stop] = array("Q", compress(column[start:stop], are_used))
 
     def to_wire(self) -> list[bytes]:
         """Return plain values for a snapshot."""

@@ -581,7 +581,7 @@ class RemoveKeyed(ChangeMessages, tag=35):
 
 @_declare(Format.SPARSE_ARRIVALS, Waits.NOTHING)
 class ForgetArrivals(QueueCommand, tag=96):
-    """Thin out these rows of a stream's arrival times (see `ArrivalTimes.forget_empty`)."""
+    """Drop those of these rows of the arrival times whose messages have all been removed."""
 
     start_row: int
     stop_row: int
