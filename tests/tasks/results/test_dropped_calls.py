@@ -8,6 +8,7 @@ import trio
 
 from leveret.broker.queues.leader import stream_leader
 from leveret.broker.queues.logs.shard import Shard
+from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.client import Properties, connect
 from leveret.extensions.resumption import GRACE_S
 from leveret.jobs import search
@@ -644,6 +645,25 @@ async def test_a_rejected_call_whose_result_may_have_expired_gets_no_state(
         for _ in range(2):
             await (await channel.get("farm")).reject(requeue=False)
         assert {"later"} == await revoked(here, "has run", "later")
+
+
+async def test_a_rejected_call_ends_although_other_results_are_forgotten(leveret_drops):
+    leveret_drops.expect("rejected", "farm", count=2)
+    async with farm() as (here, channel):
+
+        async def store(id_):
+            report = state_message(TaskMeta(id_, "SUCCESS"), RESULT_STREAM, id_, "json")
+            await channel.publish(report.body, RESULT_STREAM, properties=report.properties)
+
+        await store("old")
+        await trio.sleep(10)
+        await send(channel, "unrun", "forgotten", ignore_result=False)
+        await store("forgotten")
+        tombstone = Properties(correlation_id="forgotten", headers={DELETE_HEADER: True})
+        await channel.publish(b"", RESULT_STREAM, properties=tombstone)
+        for _ in range(2):
+            await (await channel.get("farm")).reject(requeue=False)
+        assert {"unrun"} == await revoked(here, "unrun", "forgotten")
 
 
 async def test_a_rejected_call_gets_no_state_while_a_celery_worker_may_store_one(leveret_drops):

@@ -160,7 +160,10 @@ class ReadNextSequence(LeaderAction[int]):
 
 
 class FindIntactSince(LeaderAction[list[int]]):
-    """Returns those of some ascending times since which a stream has kept all that has arrived."""
+    """Returns those of some ascending times since which a stream has lost no result that arrived.
+
+    A deleted result isn't lost while its tombstone remains.
+    """
 
     def __init__(self, times_ms: Sequence[int]) -> None:
         super().__init__()
@@ -177,10 +180,14 @@ class FindIntactSince(LeaderAction[list[int]]):
         def is_intact(time_ms: int) -> bool:
             if state.arrivals is None:
                 return True
-            if (first := state.arrivals.first_since(leader.dates.timestamp_at(time_ms))) is None:
+            timestamp_ms = leader.dates.timestamp_at(time_ms)
+            if (first := state.arrivals.first_since(timestamp_ms)) is None:
                 return True
             # The times of removed messages are forgotten, so a gap just before it may be new, too.
             first = max(first - 1, 1)
+            # A purge and a size limit take the oldest messages first.
+            if state.first_sequence <= first and leader.has_expired_none_since(timestamp_ms):
+                return True
             return state.live_count_from(first) == state.next_sequence - first
 
         self.reply(list(self._times_ms[bisect_left(self._times_ms, True, key=is_intact) :]))

@@ -89,6 +89,8 @@ class ResultExpiry:
         self._waiting_times: list[int] = []
         self._sweep: Iterator[None] | None = None
         self._expired: set[int] = set()
+        self.expired_until_ms = stream_log.now_ms()
+        """No record that has arrived later has expired. Of earlier leaders, nothing is known."""
         self._abandoned_count = 0
         self._abandoned_example = b""
         self._sample_times()
@@ -148,6 +150,10 @@ class ResultExpiry:
             self._sweep = None
             self._cursor_due_ms = None
             self._report_abandoned()
+        if newest := max(filter(self._state.is_live, self._expired), default=0):
+            assert self._state.arrivals is not None
+            arrived_ms = self._state.arrivals.latest_arrival_time_ms(newest)
+            self.expired_until_ms = max(self.expired_until_ms, arrived_ms)
         self._indexer.remove_expired(self._expired)
         self._expired = set()
         tell(self._ref, ResumeWork())

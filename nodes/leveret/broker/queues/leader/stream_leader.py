@@ -648,6 +648,14 @@ class StreamLeader(Leader):
 
     # Retention
 
+    def has_expired_none_since(self, timestamp_ms: int) -> bool:
+        """Return whether no result or tombstone that has arrived since a time can have expired."""
+        return (
+            self._result_expiry is not None
+            and timestamp_ms > self._result_expiry.expired_until_ms
+            and timestamp_ms > self._log.now_ms() - self._retention.tombstone_ms
+        )
+
     def _start_result_expiry(self, state: QueueState) -> None:
         self._result_expiry = ResultExpiry(
             state,
