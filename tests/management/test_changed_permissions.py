@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from leveret.broker.channels import publish_handler
 from leveret.client import connect
 from leveret.node.operations.errors import OperationError
 from leveret.node.operations.table import SUPERUSER
@@ -146,3 +148,18 @@ async def test_a_call_stays_doubtful_after_its_publisher_is_deleted(
 
     assert {"messages": 1} == deleted.fields
     assert is_kept == (200 == chord.status)
+
+
+async def test_a_restricted_user_pays_nothing_for_ordinary_messages(autojump_clock) -> None:
+    message = {
+        "properties": {"headers": {"kind": "order"}},
+        "routing_key": "",
+        "payload": "",
+        "payload_encoding": "string",
+    }
+    async with managed() as here:
+        ada = await add_user(here.api, "ada", "", r"^amq\.fanout$", "")
+        with patch.object(publish_handler, "read_call", return_value=None) as read_call:
+            reply = await ada.call("POST", "/api/exchanges/%2F/amq.fanout/publish", message)
+
+    assert (200, 0) == (reply.status, read_call.call_count)

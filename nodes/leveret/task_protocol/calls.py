@@ -19,6 +19,8 @@ from leveret.amqp.errors import AmqpError
 from .enqueued import shown_name_in
 from .histories.names import is_history_queue
 
+CALL_MARKER: Final = b"\x04task"
+"""The content header of each call in Celery's protocol 2 has these bytes."""
 RESTRICTED_HEADER: Final = "x-restricted"
 """A node adds it to a call whose publisher may not use the default exchange. Such a user can't
 store results, and so must not get a node to store any by dropping the message."""
@@ -86,7 +88,7 @@ def read_call(header: bytes, read_body: Callable[[], bytes] | None = None) -> Ca
         '7'
     """
     try:
-        if b"\x04task" not in header and not (read_body and raw_correlation_id(header)):
+        if CALL_MARKER not in header and not (read_body and raw_correlation_id(header)):
             return None  # This spares most other messages the decoding.
         properties = Properties.decode(header)
         headers = properties.headers or {}

@@ -23,7 +23,7 @@ from leveret.broker.publishing.order import ConnectionOrder
 from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_RESULTS_ROUTING_KEY
 from leveret.extensions.resumption import DeliveryClaim
-from leveret.task_protocol.calls import RESTRICTED_HEADER, read_call
+from leveret.task_protocol.calls import CALL_MARKER, RESTRICTED_HEADER, read_call
 
 from .notifications import firehose_origin
 from .owner_checks import OwnerChecks, needs_log
@@ -77,8 +77,8 @@ class _AuthorizedRoute(NamedTuple):
     exchange: str
     routing_key: str
     actor: Ref[PublishBatch]
-    is_restricted: bool
-    """See `RESTRICTED_HEADER`."""
+    markers: tuple[bytes, ...]
+    """What to look for in headers. `CALL_MARKER` comes last if calls get `RESTRICTED_HEADER`."""
 
 
 class PublishHandler:
@@ -200,9 +200,11 @@ class PublishHandler:
         authorized = self._route_cache.get(route) or self._authorize(route)
         if authorized is None:
             return False
-        if authorized.is_restricted:
+        markers = authorized.markers
+        present, found, body_bytes, smallest, largest = summarize_records(records, markers)
+        if found and found >> len(self._markers):
             records[:] = map(_mark_restricted, records)
-        present, found, body_bytes, smallest, largest = summarize_records(records, self._markers)
+            found ^= 1 << len(self._markers)
         is_traced = found > _CHECKED_MARKER_BITS  # The higher bits are for the traced headers.
         if present & CHECKED_PROPERTIES or found & _CHECKED_MARKER_BITS or self._stamps is not None:
             self._check_and_add(authorized, records, mandatory=mandatory, is_traced=is_traced)
@@ -221,8 +223,10 @@ class PublishHandler:
             return None
         if len(self._route_cache) >= CACHED_ROUTES_MAX:
             self._route_cache.clear()
-        is_restricted = bool(exchange) and not self._permissions.reaches_all_queues()
-        authorized = _AuthorizedRoute(exchange, routing_key, actor, is_restricted)
+        markers = self._markers
+        if exchange and self._permissions.is_restricted():
+            markers += (CALL_MARKER,)
+        authorized = _AuthorizedRoute(exchange, routing_key, actor, markers)
         self._route_cache[route] = authorized
         return authorized
 

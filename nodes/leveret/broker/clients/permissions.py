@@ -138,15 +138,18 @@ class ClientPermissions:
         """Return whether the user may publish with another user's `user_id`."""
         return "impersonator" in self.tags()
 
-    def reaches_all_queues(self) -> bool:
-        """Return whether the user may use the default exchange. No outside back end is asked."""
+    def is_restricted(self) -> bool:
+        """Return whether the catalog denies the user the default exchange.
+
+        An outside back end isn't asked. While there is one, nodes trust no named exchange anyway.
+        """
         if self._outside_user is not None and self._outside_user.rules is not None:
             return False
         try:
             self.check_resource("exchange", "", "write")
         except errors.AmqpError:
-            return False
-        return True
+            return True
+        return False
 
     def authorize_publish(self, exchange: str, routing_key: str) -> Ref[PublishBatch] | None:
         """Check a publish, and return the exchange's actor or None if it is unknown here.
