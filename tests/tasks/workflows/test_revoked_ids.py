@@ -84,3 +84,21 @@ async def test_the_result_of_a_run_that_is_revoked_on_its_way_is_revoked(app):
         async with worker(app, here.cluster.url):
             with pytest.raises(TaskRevokedError):
                 await app.AsyncResult(job.results[1].id)
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_revoking_the_generated_id_of_a_run_cancels_it(app):
+    @app.workflow(name="order")
+    async def order(flow):
+        await flow.sleep(100)
+        return "paid"
+
+    async with managed() as here, worker(app, here.cluster.url):
+        generated = await order.send()
+        chosen = await order.start_async("order-7")
+        for run in generated, chosen:
+            await here.api.call("POST", f"/api/tasks/%2F/{run.id}/revoke", {})
+
+        with pytest.raises(Cancelled):
+            await generated
+        assert "paid" == await chosen

@@ -1,4 +1,4 @@
-"""Cancels the run that a workflow's signature has started, when its result is revoked."""
+"""Cancels a run when its generated ID is revoked, or the result of its workflow's signature."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from leveret.node.operations.catalog_access import read_catalog
 from leveret.node.operations.errors import OperationError
 from leveret.task_protocol.histories import names
 from leveret.task_protocol.histories.records import Cancel, Start
+from leveret.task_protocol.ids import is_generated_id
 from leveret.task_protocol.revocations import revoking_ids
 
 from .history import is_run, load_history
@@ -80,12 +81,15 @@ def _find_names(context: JobContext, vhost: str, wakeups: str, ids: Collection[s
     return found
 
 
-def _revoking_ids(start: Start) -> list[str]:
+def _revoking_ids(run: Queue, start: Start) -> list[str]:
     try:
         marks = json.loads(start.revocable_by)
     except ValueError, RecursionError:  # It is empty, or not from Leveret.
         marks = None
-    return revoking_ids(start.id, marks if isinstance(marks, dict) else {})
+    ids = revoking_ids(start.id, marks if isinstance(marks, dict) else {})
+    # An ID that the user has chosen may also be that of an unrelated task.
+    run_id = names.split_history_queue_name(run.name)[1]
+    return [*ids, run_id] if is_generated_id(run_id) else ids
 
 
 async def _cancel(
@@ -93,7 +97,9 @@ async def _cancel(
 ) -> None:
     history = await load_history(context, run)
     start = history.start
-    if start is None or ids.isdisjoint(_revoking_ids(start)) or history.end_record is not None:
+    if start is None or history.end_record is not None:
+        return
+    if ids.isdisjoint(_revoking_ids(run, start)):
         return
     # A repeated request has the same ID, so it doesn't interrupt the run's clean-up.
     record_id = f"revoked/{history.epoch}/{'terminate' if terminates else 'cancel'}"
