@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from leveret.tasks import App
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 
@@ -47,3 +48,22 @@ async def test_a_worker_stops_asking_for_names(app, erase, autojump_clock, caplo
 
     assert len(inboxes) <= 1
     assert 1 == caplog.text.count("could not ask whether")
+
+
+async def test_a_worker_outlives_a_brief_loss_of_its_permissions(app, autojump_clock):
+    has_run = trio.Event()
+
+    @app.task(name="note")
+    async def note():
+        has_run.set()
+
+    async with managed() as here, worker(app, here.cluster.url):
+        await here.api.call("DELETE", "/api/permissions/%2F/guest")
+        await trio.sleep(5)
+        await forbid_reading(here, "nothing")
+        caller = App("caller", broker=here.cluster.url, set_as_current=False)
+        async with caller.open():
+            await caller.signature("note").send()
+
+        with trio.fail_after(60):
+            await has_run.wait()

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, cast
 
 from leveret.client import (
+    AccessRefused,
     Channel,
     ClientError,
     Deliveries,
@@ -245,8 +246,13 @@ class LoopTransport(Transport):
                 except Exception as error:
                     if not started.done():
                         return started.set_exception(error)
-                    if not receiver.recovers_from(error):
+                    if receiver.recovers_from(error):
+                        continue
+                    if not isinstance(error, AccessRefused):
                         raise
+                    # Those who wait have got the error. The rest of the program goes on.
+                    self._direct_replies = None
+                    return None
 
         self.background.start_soon(keep_consuming)
         await await_future(started)
