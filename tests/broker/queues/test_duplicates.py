@@ -242,6 +242,30 @@ async def test_a_publish_right_after_a_return_that_drops_is_stored(limit: Any, w
                 assert (await drain(channel)).endswith("c a")
 
 
+@pytest.mark.parametrize("is_atomic", [False, True])
+async def test_a_return_frees_the_key_if_publishes_under_way_fill_the_queue(
+    is_atomic: bool,
+) -> None:
+    async with cluster(1) as nodes, connect(nodes.url) as client, client.channel() as channel:
+        await channel.declare_queue("q", arguments=ON | {"x-max-length": 2})
+        await send(channel, "a")
+        async with client.channel(transactional=is_atomic) as other:
+            message = await other.get("q")
+            async with (
+                other.transaction() if is_atomic else nullcontext(),
+                trio.open_nursery() as nursery,
+            ):
+                for _ in range(2):
+                    nursery.start_soon(other.publish, b"filler", "q")
+                await trio.lowlevel.checkpoint()
+                await trio.lowlevel.checkpoint()
+                await message.reject(requeue=True)
+                await send(other, "a")
+        await trio.sleep(1)
+
+        assert await drain(channel) == "filler a"
+
+
 @pytest.mark.parametrize("limit", [QUORUM | {"x-delivery-limit": 0}, {"x-max-length": 1}])
 async def test_a_return_that_drops_nothing_keeps_the_key(limit: Any) -> None:
     async with cluster(3) as nodes:

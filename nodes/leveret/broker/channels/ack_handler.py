@@ -246,8 +246,16 @@ class AckHandler:
         self, uid: int, consumer: LocalConsumer, outcome: AckOutcome, sequences: list[int]
     ) -> None:
         if outcome in ("requeue", "failed requeue"):
-            at_limit = EndKeysAtLimit(sequences, outcome != "requeue", consumer.is_subscribed)
+            at_limit = EndKeysAtLimit(
+                sequences, outcome != "requeue", consumer.is_subscribed, self._is_publishing()
+            )
             send_to_queue(self._connection, uid, at_limit)
+
+    def _is_publishing(self) -> bool:
+        """Return whether the connection has publishes that their queues may not have seen."""
+        order = self._connection.session.publish_order
+        is_sending = order is not None and bool(order.batches or order.open_batches)
+        return is_sending or self._connection.flow.transaction_bytes > 0
 
     def commit(self) -> Steps[None]:
         """Apply the acks, nacks and rejects of the transaction.
@@ -468,7 +476,9 @@ class AckHandler:
             seen = held.get(consumer, ()) if is_unacked_complete else None
             # A session keeps its messages until it is resumed.
             if seen and consumer.key_header and (not consumer.session or consumer.session.is_ended):
-                at_limit = EndKeysAtLimit(seen, is_failure=True, has_taker=False)
+                at_limit = EndKeysAtLimit(
+                    seen, is_failure=True, has_taker=False, is_publishing=self._is_publishing()
+                )
                 send_to_queue(self._connection, uid, at_limit)
             send_to_queue(self._connection, uid, Detach(consumer, seen))
             yield

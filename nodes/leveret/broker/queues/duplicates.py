@@ -106,7 +106,7 @@ def dropped_on_return(
         failures_max = math.inf
     returns_max = _or_infinite(features.acquired_limit)
     may_overflow = features.drops_head and not returning.has_taker
-    if state is None:
+    if state is None or (may_overflow and returning.is_publishing):
         has_limit = may_overflow or min(failures_max, returns_max) < math.inf
         return list(returning.sequences) if has_limit else []
     dropped: list[int] = []

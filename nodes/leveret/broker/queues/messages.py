@@ -456,11 +456,13 @@ class EndKeysAtLimit(msgspec.Struct):
 
     is_failure: the return counts toward a quorum queue's delivery limit.
     has_taker: their consumer is still subscribed, so they need no room in the queue.
+    is_publishing: the client has publishes under way, which may fill the queue first.
     """
 
     sequences: Sequence[int]
     is_failure: bool
     has_taker: bool
+    is_publishing: bool
 
 
 class ConfirmedSettle(msgspec.Struct):
