@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+from typing import Any
+from unittest.mock import Mock
+
 import pytest
 import trio
 
+from leveret.actors import require_task
+from leveret.broker.channels.operations import consumers
+from leveret.broker.connections.connection import ConnectionActor
 from leveret.client import ClientError, connect
-from leveret.protocols.mqtt.packets import Publish, SubscriptionRequest
-from tests.protocols.mqtt.talk import Said, join
+from leveret.protocols.mqtt.packets import Connect, Publish, SubscriptionRequest
+from tests.protocols.mqtt.talk import Said, dial, join
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 ALL = {"configure": ".*", "write": ".*", "read": ".*"}
 PERMISSIONS = "/api/permissions/%2F/guest"
+TOPIC_PERMISSIONS = "/api/topic-permissions/%2F/guest"
 NOT_AUTHORIZED = 0x87
 
 
@@ -39,7 +46,7 @@ async def test_only_the_channel_of_a_forbidden_consumer_is_closed(method: str) -
     [
         (PERMISSIONS, ALL | {"read": "amq.topic"}),
         (PERMISSIONS, ALL | {"read": "mqtt"}),
-        ("/api/topic-permissions/%2F/guest", {"exchange": "amq.topic", "write": "", "read": "b"}),
+        (TOPIC_PERMISSIONS, {"exchange": "amq.topic", "write": "", "read": "b"}),
     ],
 )
 async def test_a_forbidden_mqtt_subscriber_is_disconnected(path: str, rule: dict[str, str]) -> None:
@@ -54,3 +61,54 @@ async def test_a_forbidden_mqtt_subscriber_is_disconnected(path: str, rule: dict
         last = await client.hear()
         assert isinstance(last, Said)
         assert (last.first, last.content[0]) == (0xE0, NOT_AUTHORIZED)
+
+
+async def test_an_mqtt_session_with_a_forbidden_topic_is_kept_but_not_resumed() -> None:
+    async with managed(**{"mqtt.listen": "127.0.0.1:0"}) as here:
+        client, _ = await join(here.cluster, 1, "c", clean=False)
+        await client.subscribe(SubscriptionRequest("a/+", 1))
+        rule = {"exchange": "amq.topic", "write": ""}
+        await here.api.call("PUT", TOPIC_PERMISSIONS, rule | {"read": "^b"})
+
+        client = await dial(*here.cluster._nodes[1].mqtt_addresses)
+        await client.say(Connect(4, "c", clean=False, user="guest", password=b"guest"))
+        assert Said(0x20, b"\x00\x05") == await client.hear()  # not authorized
+
+        await here.api.call("PUT", TOPIC_PERMISSIONS, rule | {"read": r"^a\.\*$"})
+        _, is_present = await join(here.cluster, 1, "c", clean=False)
+        assert is_present
+
+
+async def test_a_consumer_that_loses_its_permission_while_it_starts_is_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    find_queue = consumers.find_queue
+
+    async def find_after_a_change(*args: Any) -> Any:
+        await require_task()
+        await here.api.call("DELETE", PERMISSIONS)
+        await trio.sleep(1)
+        return await find_queue(*args)
+
+    async with managed() as here, connect(here.cluster.url) as client, client.channel() as other:
+        await other.declare_queue("secret")
+        await other.publish(b"secret", "secret")
+        monkeypatch.setattr(consumers, "find_queue", find_after_a_change)
+        with pytest.raises(ClientError, match=r"403 .* queue 'secret'"):
+            async with client.channel() as channel, channel.consume("secret") as messages:
+                await anext(messages)
+
+
+async def test_a_change_wakes_no_connection_to_another_virtual_host(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    check = Mock()
+    monkeypatch.setattr(ConnectionActor, "on_permissions_changed", check)
+    async with managed() as here, connect(here.cluster.url):
+        await here.api.call("PUT", "/api/vhosts/other", {})
+        for path in "/api/permissions/other/guest", PERMISSIONS:
+            await here.api.call("PUT", path, ALL)
+            await here.api.call("DELETE", path)
+        await trio.sleep(1)
+
+        assert 1 == check.call_count

@@ -76,6 +76,12 @@ class ClientIndex:
         """Return the clients that have this value, oldest first. In a name, + equals a space."""
         return list(self._groups.get(_key(attribute, value), {}).values())
 
+    def of_user_in(self, user: str, vhost: str) -> list[ConnectedClient]:
+        """Return a user's clients in one virtual host."""
+        groups = self._groups.get(("user", user), {}), self._groups.get(("vhost", vhost), {})
+        smaller, larger = sorted(groups, key=len)
+        return [client for number, client in smaller.items() if number in larger]
+
     def with_actor(self, ref: object) -> ConnectedClient | None:
         """Return the client whose connection has this address."""
         return self._by_actor.get(id(ref))

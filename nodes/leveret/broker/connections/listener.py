@@ -259,11 +259,12 @@ class Listener:
         """Apply a change of users, permissions or virtual hosts to the open connections."""
         match event:
             case (
-                Changed(Permission(user=name) | TopicPermission(user=name))
-                | Deleted(Permission(user=name))
-                | Created(TopicPermission(user=name))
-                | Deleted(User(name=name))
+                Changed(Permission() | TopicPermission() as rule)
+                | Deleted(Permission() as rule)
+                | Created(TopicPermission() as rule)
             ):
+                clients = self.index.of_user_in(rule.user, rule.vhost)
+            case Deleted(User(name=name)):
                 clients = self.index.find("user", name)
             case Deleted(VirtualHost(name=name)):
                 clients = self.index.find("vhost", name)

@@ -185,9 +185,10 @@ class MqttSession:
             if packet.clean:
                 await queues.delete_queue(channel, queue)
             else:
+                self._restore_subscriptions(name)
+                self.check_subscriptions()
                 if self.expiry_s:
                     self.set_expiry(self.expiry_s)
-                self._restore_subscriptions(name)
                 await self._consume(name, QOS1_TAG)
                 for topic_filter, subscription in self.subscriptions.items():
                     if subscription.filter.group:

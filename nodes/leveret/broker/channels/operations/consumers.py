@@ -16,6 +16,7 @@ from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.consumer_entry import ConsumerEntry
 from leveret.broker.channels.delivery_checks import has_sessions
 from leveret.broker.channels.positions import POSITION_ARGUMENT, POSITION_NAME_MAX, PositionHeader
+from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.labels import MessageLabels
 from leveret.broker.log_access import LogAccess
 from leveret.broker.queue_traits import traits_of
@@ -134,6 +135,9 @@ async def consume(
         position_header = await _position_header(channel, queue, header_name)
     if channel.is_closed:  # Protocols without channels don't cancel this when they start to close.
         raise no_queue_error(channel, name)
+    # A change of permissions during the waits above has not found this consumer.
+    with suppress(PermissionPending):
+        connection.permissions.check_resource("queue", name, "read")
     consumer = LocalConsumer(
         number=channel.services.next_consumer_number(),
         connection=connection.ref,
