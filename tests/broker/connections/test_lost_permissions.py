@@ -14,6 +14,7 @@ from leveret.broker.connections.connection import ConnectionActor
 from leveret.client import ClientError, connect
 from leveret.protocols.mqtt.packets import Connect, Publish, SubscriptionRequest
 from tests.protocols.mqtt.talk import Said, dial, join
+from tests.protocols.stomp import talk as stomp
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -112,3 +113,25 @@ async def test_a_change_wakes_no_connection_to_another_virtual_host(
         await trio.sleep(1)
 
         assert 1 == check.call_count
+
+
+@pytest.mark.parametrize(
+    ("path", "rule"),
+    [
+        (PERMISSIONS, ALL | {"read": "stomp"}),
+        (TOPIC_PERMISSIONS, {"exchange": "amq.topic", "write": "", "read": "b"}),
+    ],
+)
+async def test_a_forbidden_stomp_subscriber_is_disconnected(
+    path: str, rule: dict[str, str]
+) -> None:
+    async with managed(**{"stomp.listen": "127.0.0.1:0"}) as here:
+        client = await stomp.join(here.cluster)
+        await client.done("SUBSCRIBE", destination="/topic/a", id="1")
+        await here.api.call("PUT", PERMISSIONS, ALL | {"configure": "stomp"})
+        await client.say("SEND", b"allowed", destination="/topic/a")
+        assert b"allowed" == (await client.message()).body
+        await here.api.call("PUT", path, rule)
+
+        assert "access_refused" == (await client.error())[0]
+        assert await client.hear() is None

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -23,7 +22,6 @@ from leveret.broker.access import AccessRight
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.operations import bindings, consumers, names, queues, requests
 from leveret.broker.channels.state import ChannelState
-from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.clients.services import BrokerServices
 from leveret.broker.clients.session import Session
 from leveret.broker.connections.one_channel import ConnectionEnded
@@ -197,14 +195,9 @@ class MqttSession:
 
     def check_subscriptions(self) -> None:
         """Raise a 403 error if the user may no longer read the topic of a subscription."""
-        exchange = self._services.catalog.model.exchange(self._vhost, self._exchange)
-        if exchange is None or not self.subscriptions:
-            return
-        permissions = self._get_channel().connection.permissions
-        with suppress(PermissionPending):  # Only a known refusal ends a subscription.
-            permissions.check_resource("exchange", exchange.name, "read")
-            for subscription in self.subscriptions.values():
-                permissions.check_topic(exchange, subscription.filter.binding_key, "read")
+        for subscription in self.subscriptions.values():
+            key = subscription.filter.binding_key
+            bindings.check_may_still_read(self._get_channel(), self._exchange, key)
 
     async def store(self) -> None:
         """Create and consume the persistent session's queue, unless that is done."""

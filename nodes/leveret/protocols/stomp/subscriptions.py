@@ -218,6 +218,13 @@ class Subscriptions:
                     del self._cancelled[unused]
         return subscription
 
+    def check_topics(self) -> None:
+        """Raise a 403 error if the user may no longer read the topic of a subscription."""
+        for subscription in self.by_tag.values():
+            source = subscription.destination
+            if source.kind in {"exchange", "topic"}:
+                bindings.check_may_still_read(self._get_channel(), source.exchange, source.key)
+
     def must_declare(self, destination: Destination) -> bool:
         """Return whether a queue has to be declared before it is used."""
         if destination.kind != "queue":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,7 @@ from leveret.broker.announcements.event_exchange import (
     visible_event_exchange,
 )
 from leveret.broker.arguments import decode_arguments
+from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.queue_traits import traits_of
 from leveret.broker.routing.binding_checks import check_binding
 from leveret.catalog.catalog import ChangeRefused
@@ -48,6 +50,19 @@ if TYPE_CHECKING:
 
     from leveret.amqp.fields import Value
     from leveret.broker.channels.state import ChannelState
+
+
+def check_may_still_read(channel: ChannelState, source: str, routing_key: str) -> None:
+    """Raise a 403 error if the user is known to have lost a permission that a binding needed."""
+    exchange = channel.services.catalog.model.exchange(channel.vhost, source)
+    if exchange is None:
+        return
+    if source in EVENT_EXCHANGES:  # They share their topic permissions.
+        exchange = msgspec.structs.replace(exchange, name=EVENT_EXCHANGE)
+    permissions = channel.connection.permissions
+    with suppress(PermissionPending):
+        permissions.check_resource("exchange", source, "read")
+        permissions.check_topic(exchange, routing_key, "read")
 
 
 async def bind_exchange(
