@@ -145,6 +145,9 @@ class OneChannelConnection[T](ConnectionActor[Channel]):
         """Return the size that flow control charges for an event in the backlog."""
         raise NotImplementedError
 
+    def _check_topics(self) -> None:
+        """Raise a 403 error if the user may no longer read the topic of a subscription."""
+
     def _write_receipts(self) -> None:
         """Write the responses to those client requests whose messages have been stored."""
         raise NotImplementedError
@@ -246,6 +249,15 @@ class OneChannelConnection[T](ConnectionActor[Channel]):
                 channel.settle(tag, outcome)
             except errors.AmqpError as error:
                 channel.fail(error)
+
+    def on_permissions_changed(self) -> None:
+        """Also disconnect a client that may no longer read one of its topics."""
+        super().on_permissions_changed()
+        if self._is_running:
+            try:
+                self._check_topics()
+            except errors.AmqpError as error:
+                self._fail(error)
 
     def on_confirm(self, channel: int, confirm: Confirm) -> None:
         """Record a publisher confirm, and write the responses that were waiting for it."""

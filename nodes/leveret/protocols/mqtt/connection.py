@@ -609,14 +609,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         if self._is_running:
             self._on_protocol_error(MqttError(ReasonCode.MAXIMUM_CONNECT_TIME, LOGIN_EXPIRED))
 
-    def on_permissions_changed(self) -> None:
-        """Also disconnect a client that may no longer read one of its topics."""
-        super().on_permissions_changed()
-        if self._is_running:
-            try:
-                self._mqtt_session.check_subscriptions()
-            except errors.AmqpError as error:
-                self._fail(error)
+    def _check_topics(self) -> None:
+        self._mqtt_session.check_subscriptions()
 
     def _on_work_failed(self, error: Exception) -> None:
         self._on_protocol_error(MqttError(reason_code_for(error), str(error)))

@@ -295,14 +295,8 @@ class StompConnection(OneChannelConnection[str]):
         step = Settlement(subscription, int(number), "ack" if command == "ACK" else nack_outcome)
         self._perform_or_hold(step, frame)
 
-    def on_permissions_changed(self) -> None:
-        """Also disconnect a client that may no longer read one of its topics."""
-        super().on_permissions_changed()
-        if self._is_running:
-            try:
-                self._subscriptions.check_topics()
-            except errors.AmqpError as error:
-                self._fail(error)
+    def _check_topics(self) -> None:
+        self._subscriptions.check_topics()
 
     def on_cancel(self, channel: int, tag: str) -> None:
         """Tell the client that a subscription was cancelled, as when its queue is deleted."""
