@@ -42,7 +42,7 @@ class FollowedRun:
 
 
 class ServiceRequests:
-    """What a background service is asked to look at, by virtual host and name."""
+    """The things that a background service must look at, by virtual host and name."""
 
     def __init__(self) -> None:
         self._names: dict[tuple[str, str], None] = {}

@@ -78,7 +78,7 @@ class _AuthorizedRoute(NamedTuple):
     routing_key: str
     actor: Ref[PublishBatch]
     markers: tuple[bytes, ...]
-    """What to look for in headers. `CALL_MARKER` comes last if calls get `RESTRICTED_HEADER`."""
+    """The bytes to find in headers. `CALL_MARKER` comes last if calls get `RESTRICTED_HEADER`."""
 
 
 class PublishHandler:

@@ -49,7 +49,7 @@ async def find_local_intact(context: JobContext, uid: int, times_ms: list[int]) 
 async def _with_all_records(
     context: JobContext, vhost: str, calls: Sequence[DroppedCall]
 ) -> set[str]:
-    """Return the calls of which no record can have vanished without a tombstone."""
+    """Return the calls whose records can't have vanished without a tombstone."""
     if not calls or (stream := context.catalog.model.queue(vhost, RESULT_STREAM)) is None:
         return set()
     since = [max(one.arrived_ms - TIME_ERROR_MS, 0) for one in calls]

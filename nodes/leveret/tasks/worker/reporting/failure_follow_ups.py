@@ -122,7 +122,7 @@ class FailurePropagator:
             await self._reopen(call, call.request.chain or ())
 
     async def reopen_chord_body(self, call: ReceivedCall, body: Mapping[str, Any]) -> None:
-        """Take back the failure of the body of a complete chord, of which a part has run again."""
+        """Take back the failure of a complete chord's body, after a part has run again."""
         request = call.request
         if request.chord is None:
             return

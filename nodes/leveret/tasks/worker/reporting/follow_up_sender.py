@@ -153,7 +153,7 @@ class FollowUpSender:
             return
         build = partial(follow_ups.build_chord_body, body, header)
         batch = await call.build(self._app, build, result)
-        # After an earlier delivery, the body may have run and failed anew.
+        # After an earlier delivery, the body may have run and failed again.
         if header.has_rerun and not call.request.delivery_info["redelivered"]:
             await self._failures.reopen_chord_body(call, body)
             mark_as_after_rerun(batch)
