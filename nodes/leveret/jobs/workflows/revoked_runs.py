@@ -87,7 +87,7 @@ def _revoking_ids(run: Queue, start: Start) -> list[str]:
     except ValueError, RecursionError:  # It is empty, or not from Leveret.
         marks = None
     ids = revoking_ids(start.id, marks if isinstance(marks, dict) else {})
-    # An ID that the user has chosen may also be that of an unrelated task.
+    # Only a random UUID names one thing. Any other ID may also be that of an unrelated task.
     run_id = names.split_history_queue_name(run.name)[1]
     return [*ids, run_id] if is_generated_id(run_id) else ids
 
